@@ -126,7 +126,7 @@ class ClusterConfig:
 
     @property
     def is_attached(self) -> bool:
-        """True on a machine without nodes (``brokers.embedded.supervisor.attach``).
+        """True if this machine runs only a console, and no nodes (``brokers.embedded.supervisor.attach``).
 
         There, ``host`` only names the console, and ``secret()`` is the ``attachment_key`` of the cluster secret.
         """
@@ -168,7 +168,7 @@ class ClusterConfig:
 
     @classmethod
     def move_nodes(cls, home: Path, moves: Mapping[int, str]) -> ClusterConfig:
-        """Save the result of ``with_hosts``, and return it. May raise ``ConfigError``."""
+        """Save the nodes' new hosts (``moves``, by ID), and return the configuration. May raise ``ConfigError``."""
         with _members_lock(home):
             config = cls.load(home)
             updated = config.with_hosts(moves)
@@ -533,7 +533,7 @@ def check_home_format(home: Path) -> None:
 
 
 def _check_format(home: Path, data: object) -> None:
-    """Check ``format`` in cluster.json, which is the oldest format that the data under ``home`` may have."""
+    """Raise ``ConfigError`` if ``format`` in cluster.json, the oldest that the data may have, is unsupported."""
     if not isinstance(data, dict):
         raise ConfigError(f"{ClusterConfig.path(home)} must contain a JSON object; restore that file")
     version = data.get("format")

@@ -66,7 +66,7 @@ class Rotation:
 
 
 def attachment_key(secret: bytes) -> bytes:
-    """Return the key of attached consoles. It changes with the cluster ``secret``, but does not reveal it."""
+    """Derive the authentication key of consoles on machines without nodes. It does not reveal ``secret``."""
     return hmac.digest(secret, b"attached console, version 1", "sha256")
 
 

@@ -83,7 +83,7 @@ def read_node_log(home: Path, node: str, query: LogQuery) -> NodeLog:
 
 
 def _entries(path: Path, before: str) -> Generator[tuple[LogEntry, bool]]:
-    """Yield the entries, newest first, each with a flag that is true if the read limit ends the scan there."""
+    """Yield (entry, is_last) from a log file, newest first. ``is_last`` means that the read limit is reached."""
     traceback: list[LogEntry] = []
     for position, line, is_last in _lines(path, before):
         entry = _parse_line(position, line.decode(errors="replace"))

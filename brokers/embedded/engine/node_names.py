@@ -19,7 +19,7 @@ def numbered_name(node_id: int) -> str:
 
 
 def name_for_host(host: str, node_id: int, taken: Collection[str]) -> str:
-    """Return the first label of ``host``, or the numbered name if that label cannot identify the node."""
+    """Choose a node's name: the first DNS label of ``host``, or ``node<ID>`` if that is taken or unsuitable."""
     label = host.partition(".")[0]
     numbered = re.fullmatch(r"node([0-9]+)", label)
     # A later node may need its numbered name.

@@ -106,7 +106,7 @@ def resolve_blocking(host: str) -> tuple[str, ...]:
 
 
 async def resolve(host: str) -> tuple[str, ...]:
-    """Do the same as ``resolve_blocking``, on an event loop."""
+    """Return all IP addresses of ``host`` like ``resolve_blocking``, without blocking the event loop."""
     if is_ip_address(host):
         return (host,)
     lookup = _lookups.current(host)

@@ -69,7 +69,7 @@ class _Window:
 
 
 class RateLimit(logging.Filter):
-    """Passes ``MAX_RECORDS_PER_WINDOW`` records per logging statement, and reports how many it dropped."""
+    """A log filter that passes ``MAX_RECORDS_PER_WINDOW`` records per statement, and reports the number dropped."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -62,7 +62,7 @@ May raise ``ControlError``.
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """The first line of a handshake. It is valid for one connection, and for any one of ``roles``."""
+    """The server's authentication challenge. It is valid for one connection, and for any one of ``roles``."""
 
     roles: tuple[str, ...]
     hello: dict[str, Any] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class Challenge:
 
 
 class ServerHandshake:
-    """The server side: send the challenge, pass the response to ``receive``, and send its result."""
+    """Authenticates a client: send ``challenge()``, pass the response to ``receive``, and send its result."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class ServerHandshake:
 
 
 class ClientHandshake:
-    """The client side: pass the challenge to ``answer``, send its result, and pass the reply to ``finish``."""
+    """Authenticates to a server: send the ``answer`` to its challenge, and pass its reply to ``finish``."""
 
     def __init__(self, secret: bytes, role: str, hello: dict[str, Any] | None = None) -> None:
         self.secret = secret

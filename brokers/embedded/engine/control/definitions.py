@@ -52,7 +52,7 @@ def without_nulls(row: Row) -> dict[str, Any]:
 
 
 def _table(value: object) -> object:
-    """Convert an empty table, which Erlang encodes as a list."""
+    """Convert ``[]``, which is how Erlang exports an empty table, to ``{}``. Return other values unchanged."""
     return {} if value == [] else value
 
 
@@ -204,7 +204,10 @@ class Item:
 
     @property
     def references(self) -> dict[str, str]:
-        """The section of the object that each field of the key names. ``name`` refers to the item itself."""
+        """Maps each identifying field to the section that it refers to, such as ``source`` to ``exchanges``.
+
+        ``name`` refers to the item itself.
+        """
         destination = "queues" if self["destination_type"] == "queue" else "exchanges"
         sections = {"vhost": "vhosts", "user": "users", "exchange": "exchanges", "source": "exchanges"}
         sections |= {"destination": destination, "name": self.section}

@@ -25,7 +25,7 @@ _JAVA_CLASS: Final = re.compile(r"[\w$]++(?:\.[\w$]++)++(?=:|\r?\n|$)")
 
 
 class Failure(NamedTuple):
-    """A failure that a framework recorded. Unknown values are empty."""
+    """A consumer's exception, as its framework recorded it in the message headers. Unknown values are empty."""
 
     framework: str
     exception_type: str

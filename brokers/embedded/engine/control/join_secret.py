@@ -56,7 +56,7 @@ def _derive_key(secret: bytes) -> bytes:
 
 
 def check_presented_certificate(hello: dict[str, Any], own_certificate: str | None) -> None:
-    """Raise ``ControlError`` unless the client saw this server's certificate, and not a man in the middle."""
+    """Detect a man in the middle: raise ``ControlError`` unless the client saw this server's certificate."""
     if own_certificate is None or hello.get("shown") != own_certificate:
         raise auth_failed("a different server answered at this address; no secret was sent to it")
 

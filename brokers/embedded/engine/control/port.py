@@ -41,7 +41,7 @@ async def listen(
 
 
 class _RoleSelector(asyncio.Protocol):
-    """Handles a connection until the first line of the client is complete."""
+    """Reads the first line on the cluster port, and passes the connection to the protocol for the client's role."""
 
     def __init__(
         self, acceptors: Mapping[str, Acceptor], challenge: auth.Challenge, admission: Admission

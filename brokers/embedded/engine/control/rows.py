@@ -83,7 +83,7 @@ RATES: Final = {
 
 
 def row_of(kind: Callable[P, object], /, *args: P.args, **fields: P.kwargs) -> Row:
-    """Return ``fields`` as a row, type-checked against the dataclass ``kind`` without instantiating it."""
+    """Return ``fields`` as a dict. The type checker verifies them against the dataclass ``kind``."""
     return fields
 
 

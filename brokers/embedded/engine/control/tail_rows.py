@@ -20,7 +20,7 @@ LEASE_S: Final = 10.0
 def build_batch(
     seen: int, candidates: Sequence[SampledMessage], search: MessageSearch, allowed_s: float
 ) -> tuple[TailBatch, float]:
-    """Search ``candidates`` for about ``allowed_s`` of CPU time. Return the batch and the CPU time used."""
+    """Build a live tail's batch of matching messages in about ``allowed_s``. Also return the CPU time used."""
     started_at = thread_time()
     selection = select(candidates, search, lambda: thread_time() - started_at < allowed_s)
     rows = [_message_row(message) for message in selection.messages]

@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 
 class TextCode(StrEnum):
-    """Identifies one message. ``ControlError.code`` is coarser: it identifies the class of an error."""
+    """Identifies a user-facing text, for translation. ``ControlError.code`` identifies only an error's class."""
 
     NO_NODE_RESPONDED = "no-node-responded"
     NO_RESPONSE = "no-response"

@@ -16,7 +16,7 @@ ExchangeTraffic = tuple[str, str, int, int, int, int, float, float, float, float
 
 
 def exchange_statistics(values: Iterable[float]) -> dict[str, Any]:
-    """Return the values of the ``EXCHANGE_STATISTICS`` as fields of ``Exchange``."""
+    """Return an exchange's statistics by field name, from ``values`` in the order of ``EXCHANGE_STATISTICS``."""
     return dict(zip(EXCHANGE_STATISTICS, values, strict=True))
 
 

@@ -9,7 +9,7 @@ LEADER_WAIT_S: Final = 15.0
 
 
 class CatchUp:
-    """Tracks a node's replicas that do not vote, from its start until all of them do.
+    """Tracks whether a starting node has caught up, which means that all of its replicas vote.
 
     The result is final: a replica that is added later must not take a serving node out of a load balancer. The same
     applies to a queue without a majority, whose replica cannot catch up.

@@ -52,7 +52,7 @@ It is called exactly once, either before or after the call returns.
 
 @dataclass(slots=True)
 class Counts:
-    """Cumulative counters for one connection. The driver updates the byte counts ``received`` and ``sent``."""
+    """A connection's cumulative message counters. The socket's owner counts the bytes ``received`` and ``sent``."""
 
     publish: int = 0
     deliver: int = 0
@@ -207,7 +207,7 @@ class ClientConsumer(Protocol):
         """Send messages to the client, in order. Each of them must later be settled or released."""
 
     def send(self, batch: Sequence[Delivery]) -> None:
-        """Like ``deliver``, but ignore prefetch limits."""
+        """Send messages to the client like ``deliver``, but ignore prefetch limits."""
 
     def on_queue_closed(self) -> None:
         """End the subscription, because the queue was deleted or has crashed."""

@@ -93,28 +93,28 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """The action of storing ``plan`` durably before reporting it to peers. None deletes the stored plan."""
+    """A formation step: store ``plan`` durably before reporting it to peers. None deletes the stored plan."""
 
     plan: Plan | None
 
 
 @dataclass(frozen=True, slots=True)
 class CreateCluster:
-    """The action of creating the planned cluster, with this machine as its first member."""
+    """A formation step: create the planned cluster, with this machine as its first member."""
 
     plan: Plan
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """The action of requesting admission at one of the ``addresses``. The request is idempotent."""
+    """A formation step: ask a member at one of the ``addresses`` for admission. The request is idempotent."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RenewKey:
-    """The action of generating a new machine key, and so a new identity.
+    """A formation step: generate a new machine key, and so a new identity.
 
     A node has already run with the current key, and its votes are not on this volume.
     """
@@ -306,14 +306,14 @@ def _explain_missing_majority(member: Member, empty: Mapping[str, Applicant]) ->
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """The cluster has removed this machine's nodes."""
+    """A membership problem: the cluster has removed this machine's nodes."""
 
     witness: str
 
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """The member on the host ``witness`` reports that another process (``boot``) runs as this machine's node."""
+    """A membership problem: the host ``witness`` sees another process (``boot``) running as this machine's node."""
 
     witness: str
     boot: int
@@ -321,7 +321,7 @@ class Duplicate:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """The peers belong to several clusters. With ``is_outsider``, this machine has the wrong volume."""
+    """The discovered peers belong to different clusters. If ``is_outsider``, this machine has the wrong volume."""
 
     description: str
     is_outsider: bool

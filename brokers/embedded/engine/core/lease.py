@@ -96,7 +96,9 @@ class _Barrier:
 
 
 class TopologyLease:
-    """Holds this node's lease, grants leases to peers, and runs the barriers of topology changes.
+    """Uses leases to ensure that no node routes with an outdated topology once a change is acknowledged.
+
+    It holds this node's lease, grants leases to peers, and makes changes wait for all lease holders (a *barrier*).
 
     ``send(node, frame)`` queues a frame for a peer. ``clock()`` returns seconds from a clock that keeps running
     while the machine is suspended. ``members()`` returns the IDs of all nodes of the cluster.
@@ -261,7 +263,7 @@ class TopologyLease:
         self._applied = index
 
     def record_submitter(self, node: int) -> None:
-        """Record that the entry being applied is a command of ``node``, which will start a barrier for it."""
+        """Record that ``node`` submitted the entry being applied, and must be notified once it is applied."""
         self._submitters.add(node)
 
     def applied(self) -> None:
@@ -358,7 +360,7 @@ class TopologyLease:
         self._last_route_addition_index = self._applied
 
     def await_barrier(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
-        """Call ``done``, possibly at once, when every node with a lease has applied all that this node has.
+        """Call ``done``, possibly at once, when all nodes with a lease have caught up with this node's metadata.
 
         Without a majority, ``done`` is not called. ``is_own_command`` states that the entry being applied is a
         command of this node, so the peers report it unasked.

@@ -36,12 +36,12 @@ class MemoryBudget:
         return int(full_size * self._size_factor)
 
     def add_cache(self, resize: Callable[[float], None]) -> None:
-        """Call ``resize`` with the permitted fraction of a cache's full size, now and at every adjustment."""
+        """Register a cache. ``resize`` gets the permitted fraction of its full size, now and at each adjustment."""
         self._caches.append(resize)
         resize(self._size_factor * self._cache_scale)
 
     def add_pool(self, full_bytes: int) -> CachePool:
-        """Return a new pool that follows this budget."""
+        """Create a ``CachePool`` of up to ``full_bytes``, which shrinks when the node's memory is low."""
         pool = CachePool(full_bytes)
         self.add_cache(pool.resize)
         return pool
@@ -74,7 +74,7 @@ class CachePool:
         self.used_bytes = 0
 
     def account(self, clear: ClearCallback, size_bytes: int) -> None:
-        """Record the new size of a cache. Only others are cleared, because its owner is about to use it."""
+        """Record a cache's new size. If the pool is full, clear only other caches: this one is about to be used."""
         self.used_bytes += size_bytes - self._sizes.pop(clear, 0)
         if self.used_bytes > self._limit_bytes:
             self._evict()

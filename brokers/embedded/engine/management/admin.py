@@ -210,7 +210,7 @@ class DefinitionsApi(Api, ABC):
 
 
 class AdminApi(ManagementApi, DefinitionsApi):
-    """Administrative methods.
+    """Control API methods that manage users, permissions, virtual hosts, policies and topology.
 
     ``connections("vhosts")`` and ``connections("users")`` count connections cluster-wide.
     """

@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 class AttachmentsApi(ManagementApi):
-    """Gives attached consoles the members, their credentials and this machine's audit reports."""
+    """Serves the member list, credentials and audit reports to consoles that run on machines without nodes."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, credentials: Credentials) -> None:
         super().__init__(cluster, messaging)

@@ -55,7 +55,7 @@ class LeaderQueue(NamedTuple):
 
 
 class ManagementApi(Component, Api):
-    """Base class of handlers that waits for current metadata, or forwards to a queue's leader, as declared.
+    """Base class of control API handlers. If a command requires it, awaits current metadata or calls the leader.
 
     The handler of a command that runs on the ``queue leader`` also receives the ``LeaderQueue``.
     """

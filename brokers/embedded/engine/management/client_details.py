@@ -37,7 +37,10 @@ BATCH_SIZE = 250
 
 
 class ClientDetailsApi(ManagementApi):
-    """The cursor of a listing maps each node ID to the serial number of the last connection that was listed."""
+    """Lists connections, channels and consumers in batches, with the details that the management API needs.
+
+    The cursor of a listing maps each node ID to the serial number of the last connection that was listed.
+    """
 
     def __init__(
         self,

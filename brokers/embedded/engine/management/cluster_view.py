@@ -511,5 +511,5 @@ class ClusterRows(Component):
 
 
 def _entries_after(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:
-    """Return the entries after ``version``. They must be ordered by their version, which is at ``index``."""
+    """Return the entries newer than ``version``. They must be sorted by their version, ``entry[index]``."""
     return list(takewhile(lambda entry: entry[index] > version, reversed(entries)))[::-1]

@@ -52,7 +52,7 @@ class ConsoleHostApi(ManagementApi):
 
 
 class ConsoleTokens(Component):
-    """Runs the control calls that have a fencing token, on the node that receives them and again on a leader."""
+    """Rejects the calls of a replaced console by their fencing token, on the called node and again on a leader."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)

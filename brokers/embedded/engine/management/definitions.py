@@ -78,7 +78,7 @@ def has_topology(state: MetadataState, item: Item) -> bool:
 
 
 def _rows(state: MetadataState, section: str, *, is_complete: bool) -> Iterable[Row]:
-    """Select the items at once, and format the numerous ones lazily, so that the caller can yield in between."""
+    """Return one section of the export. Items are selected now but formatted lazily, so the caller can yield."""
     match section:
         case "users":
             return [_user(user, state.user_limits.get(user.name, {})) for user in state.users.values()]

@@ -40,7 +40,7 @@ async def import_definitions(
     call: Callable[[str, Row], Awaitable[object]],
     command: api.ImportDefinitions,
 ) -> api.Imported:
-    """Import each item with ``call``, which validates it as the parameters of the command that creates it."""
+    """Import definitions by running, through ``call``, the control command that validates and creates each item."""
     definitions, overwrite = command.definitions, command.overwrite
     created: Counter[str] = Counter()
     unchanged: Counter[str] = Counter()

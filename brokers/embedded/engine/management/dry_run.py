@@ -25,7 +25,7 @@ from brokers.environment import env
 
 
 class DryRun(DefinitionsApi):
-    """A new cluster, created by the command ``bootstrap``, that supports the calls of an import.
+    """Simulates a new cluster in memory, initialized by ``bootstrap``, to validate an import of definitions.
 
     If ``has_other_definitions``, the real cluster may contain an object that is missing here. An item that refers
     to one is then skipped instead of rejected, and the error is added to ``missing``.

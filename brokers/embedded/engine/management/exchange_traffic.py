@@ -65,7 +65,7 @@ class ClusterTraffic:
 
 
 class TrafficApi(ManagementApi):
-    """Reads this node's ``PublishTraffic``, and merges the publishers of all nodes."""
+    """Control API methods that report the message rates of exchanges, and the publishers on all nodes."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
         super().__init__(cluster, messaging)

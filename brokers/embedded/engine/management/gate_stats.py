@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.queue.gate import Gate
 
 
 def gate_row(gate: Gate) -> Any:
-    """Return the ``DeliveryGate`` row, or None if the queue does not use its gate."""
+    """Return the status of a queue's pause, rate limit and circuit breaker, or None if it has none of them."""
     if not gate.is_restricting and gate.breaker is None:
         return None
     record, rules, probes = gate.record, gate.rules, gate.probes

@@ -61,7 +61,7 @@ class MessageGroupCounter:
 
 
 class MessageGroupsApi(ManagementApi):
-    """Group names are message data, so they are served on request and are not part of a queue's statistics."""
+    """Lists a queue's message groups on request. Their names are message data, so queue statistics omit them."""
 
     async def do_message_groups(self, command: api.GetMessageGroups, queue: LeaderQueue) -> MessageGroups:
         state, dispatcher = queue.replica.state, queue.leader.dispatcher

@@ -51,7 +51,7 @@ _Fetched = list[tuple[m.BasicGetOk, Content]]
 
 
 class MessagesApi(ManagementApi):
-    """A call with an ``actor`` runs on a direct connection, with the permissions of that user."""
+    """Publishes and fetches messages. A call with an ``actor`` runs as that user, on an in-process connection."""
 
     async def do_publish(self, command: api.Publish) -> api.Published:
         if command.actor is not None:

@@ -48,7 +48,7 @@ class _CounterRates:
 
 
 class OverviewApi(ManagementApi):
-    """Read-only methods. Their statistics are computed on request, and cost nothing otherwise."""
+    """Control API methods for the cluster overview: nodes, listeners and traffic, computed only on request."""
 
     def __init__(
         self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener, view: ClusterRows

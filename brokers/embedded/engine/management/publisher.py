@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class ConfirmedPublisher:
-    """A ``Forwarder`` for coroutines. It tracks messages by *position*, which must increase with each message."""
+    """Publishes from a coroutine and tracks the confirms by *position*, which must increase with each message."""
 
     def __init__(self, queues: Queues) -> None:
         self.confirmed = 0

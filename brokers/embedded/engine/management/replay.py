@@ -141,7 +141,7 @@ class ReplayJob(Component):
         destination: Destination,
         rate: float,
     ) -> None:
-        """``selection`` is (first position, end position, filter). ``rate`` is messages per second, or 0."""
+        """Create a job. ``selection`` is (first position, end position, filter). ``rate`` is per second, or 0."""
         super().__init__(cluster, messaging)
         first, end, criteria = selection
         self.id = job_id

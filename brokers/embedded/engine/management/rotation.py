@@ -198,7 +198,7 @@ class RotationApi(ManagementApi):
         await asyncio.to_thread(self._local.config.save_report, ROTATIONS, parse_report_time(report), report)
 
     def _check(self, command: api.RotationStep[Any]) -> Credential:
-        """Return the credential. Raise ControlError unless the rotation includes every node."""
+        """Return the credential to rotate. Raise ControlError without a majority, or if a node is omitted."""
         if not self._local.ready.is_set() or not self._lease.is_valid():
             raise no_quorum(f"{self._local.me.name} is starting or cannot reach a majority")
         members = sorted(info.name for info in self._state.nodes.values())

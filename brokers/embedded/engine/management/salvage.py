@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 
 
 class SalvageApi(ManagementApi):
-    """The control API methods that plan and perform a salvage."""
+    """Control API methods that rebuild a damaged queue from its intact messages (a *salvage*)."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, repairs: Repairs) -> None:
         super().__init__(cluster, messaging)
@@ -119,7 +119,7 @@ class SalvageApi(ManagementApi):
         }
 
     async def _plan(self, group: int) -> tuple[salvage.SalvagePlan, QueueState | None]:
-        """Return the plan, and the latest state that could be computed."""
+        """Find the local replica's intact messages. Return the salvage plan and the latest computable state."""
         replica, log = self._queues.replicas[group], self._replication.log
         is_usable = replica.state.applied > 0 and not replica.is_applying
         dump = replica.state.dump() if is_usable else None

@@ -118,7 +118,7 @@ def add_pauses(
 
 
 def _reported_record(row: Row | None) -> GateRecord:
-    """Return the pause in the statistics of a queue that has no replica on this node."""
+    """Rebuild a queue's pause state from its leader's statistics, for a queue with no replica on this node."""
     if row is None:
         return OPEN_GATE
     gate = parse_row(DeliveryGate, row.get("gate") or {})

@@ -112,7 +112,7 @@ class DiskScan(Api):
 
 
 def _run_step(steps: Generator[int, None, bool]) -> tuple[int, float, bool | None]:
-    """Return the bytes read, the CPU seconds used and, after the last step, whether the segment is intact."""
+    """Verify the next part of a segment. Return (bytes read, CPU seconds, is intact or None if unfinished)."""
     started_at = time.thread_time()
     try:
         return next(steps), time.thread_time() - started_at, None

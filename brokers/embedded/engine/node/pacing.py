@@ -35,6 +35,6 @@ class OverBudgetBackoff:
         self._last_slot_ms = 0
 
     def reserve(self, now_ms: int) -> int:
-        """Return the time until which a queue must pause after a failed attempt."""
+        """Reserve a retry slot for a queue that exceeded the routing work limit, and return its time (ms)."""
         self._last_slot_ms = max(self._last_slot_ms, now_ms) + OVER_BUDGET_PAUSE_MS
         return self._last_slot_ms

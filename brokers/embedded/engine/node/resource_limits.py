@@ -27,14 +27,14 @@ Number = TypeVar("Number", int, float)
 
 @dataclass(frozen=True, slots=True)
 class ResourceLimits:
-    """Publishers are blocked above ``memory_bytes`` of resident memory, or below ``disk_free_bytes``."""
+    """A node's alarm thresholds: the max resident memory and min free disk space before publishers are blocked."""
 
     memory_bytes: int
     disk_free_bytes: int
 
     @classmethod
     def from_environment(cls, local_nodes: int, default_disk_free_bytes: int) -> ResourceLimits:
-        """Read the variables, of which absolute limits precede relative ones. May raise ``ConfigError``."""
+        """Read the limits from the environment. Absolute ones override relative ones. May raise ``ConfigError``."""
         total = env.MQ_TOTAL_MEMORY or available_memory()
         watermark = _or_default(env.MQ_MEMORY_HIGH_WATERMARK, _default_watermark(total))
         machine_limit = _or_default(env.MQ_MACHINE_MEMORY_LIMIT, int(total * watermark))
@@ -51,7 +51,7 @@ def _or_default(value: Number | None, default: Number) -> Number:
 
 
 def _default_watermark(total: int) -> float:
-    """Lower the watermark where other processes, such as the console, need much of the memory."""
+    """Return the default memory high watermark, which is lower if other processes need much of the memory."""
     unreserved = 1 - env.MQ_RESERVED_MEMORY / total
     return max(MIN_HIGH_WATERMARK, min(MEMORY_HIGH_WATERMARK, UNRESERVED_HIGH_WATERMARK * unreserved))
 

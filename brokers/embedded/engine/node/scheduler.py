@@ -50,7 +50,7 @@ class Phase(Enum):
 
 
 class Scheduler:
-    """Runs the ticks, and coalesces any number of ``wake`` calls into one call of ``turn``."""
+    """Schedules a node's work: periodic *ticks*, and one call of ``turn`` after any number of ``wake`` calls."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
         self.loop = loop
@@ -81,7 +81,7 @@ class Scheduler:
             self.loop.call_soon(self._turn)
 
     def add_work_source(self, has_work: Callable[[], object]) -> None:
-        """Follow each turn with another one while ``has_work()`` is true.
+        """Register a check for pending work. The node keeps running turns while ``has_work()`` is true.
 
         ``wake`` has no effect during a turn, because that turn usually does the new work too.
         """

@@ -29,7 +29,7 @@ _PROMETHEUS_PORT: Final = "MQ_PROMETHEUS_PORT"
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The value of a variable, and the entries that it was derived from."""
+    """The value of an environment variable, and the ``rabbitmq.conf`` entries that it was derived from."""
 
     value: str
     entries: tuple[Entry, ...]
@@ -37,7 +37,7 @@ class Setting:
 
 @dataclass(slots=True)
 class Configuration:
-    """The result of reading all sources. The broker must not start if there are ``errors``."""
+    """RabbitMQ's configuration, translated to environment variables. The broker must not start with ``errors``."""
 
     files: list[Path] = field(default_factory=list)
     settings: dict[str, Setting] = field(default_factory=dict)
@@ -47,7 +47,7 @@ class Configuration:
 
 
 def load(environment: Mapping[str, str], home: Path) -> Configuration:
-    """Read and translate all sources. ``home`` is the default directory of the files."""
+    """Translate RabbitMQ's configuration to environment variables. ``home`` is the files' default directory."""
     try:
         sources = read_sources(environment, home)
     except ConfigError as error:
@@ -91,7 +91,9 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
 
 
 def apply(home: Path, environment: MutableMapping[str, str] = os.environ) -> Configuration:
-    """Add the derived variables to ``environment``, unless this process or its parent has already done so.
+    """Add the variables derived from RabbitMQ's configuration to ``environment``.
+
+    Do nothing if this process or its parent has already done so.
 
     If there are errors, nothing is added, so a node that is started from this process finds the same errors.
     """

@@ -16,7 +16,7 @@ from brokers.environment import Environment
 
 @dataclass(slots=True)
 class Context:
-    """All entries and the environment, for the rules that depend on other settings."""
+    """All ``rabbitmq.conf`` entries and the environment, for translation rules that depend on other settings."""
 
     entries: Mapping[str, Entry]
     env: Environment
@@ -111,7 +111,7 @@ def limited(low: int, high: int, unit: str, *, is_zero_unlimited: bool = False) 
 
 
 def secret(entries: Sequence[Entry], context: Context) -> str:
-    """Use a password, without quoting it in an error."""
+    """Return the configured password. If it is unusable, raise a ``ConfigError`` that does not reveal it."""
     entry = entries[0]
     if entry.value.startswith(("encrypted:", "('encrypted',")):
         raise ConfigError(f"{entry} is encrypted, which is not supported; use $(NAME) to read a variable")
@@ -121,7 +121,7 @@ def secret(entries: Sequence[Entry], context: Context) -> str:
 
 
 def existing_path(entries: Sequence[Entry], context: Context) -> str:
-    """Use a path. A relative one starts at the directory of the file that contains it."""
+    """Return the configured path, resolved from its file's directory. Raise ``ConfigError`` if it is unreadable."""
     entry = entries[0]
     path = entry.directory / convert(entry, syntax.text)
     if not os.access(path, os.R_OK):

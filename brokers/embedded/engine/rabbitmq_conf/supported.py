@@ -87,7 +87,10 @@ def _tls_port(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 def _tls_verify(entries: Sequence[Entry], context: Context) -> str:
-    """Combine the two keys. Without ``verify_peer``, RabbitMQ asks for no certificate even if it has a CA."""
+    """Translate ``verify`` and ``fail_if_no_peer_cert`` to ``none``, ``optional`` or ``required``.
+
+    Without ``verify_peer``, RabbitMQ asks for no certificate even if it has a CA.
+    """
     options = {entry.key.rpartition(".")[2]: entry for entry in reversed(entries)}
     verify, required = options.get("verify"), options.get("fail_if_no_peer_cert")
     is_verified = (

@@ -320,7 +320,7 @@ class Catalog:
         self.segments[number].live_spans += 1
 
     def resize_caches(self, fraction: float) -> None:
-        """See ``Log.resize_caches``."""
+        """Limit the entry cache and the open segments to ``fraction`` of their configured size."""
         self._cache_limit = int(self._settings.cache_bytes * fraction)
         self.evict()
         self.open_segments.resize(max(MIN_OPEN_SEGMENTS, int(self._settings.open_segments * fraction)))

@@ -36,7 +36,7 @@ _ITEM_HEAD = Struct(f">I{fmt.HEADER_BYTES}sI")
 
 
 class RecordCopy(NamedTuple):
-    """A record's header, and its payload or the head of it. ``payload`` is empty if that copy is corrupt."""
+    """The redundant copy of a log record: its header, and all or the head of its payload (empty if corrupt)."""
 
     header: fmt.Header
     payload: bytes
@@ -47,7 +47,7 @@ class RecordCopy(NamedTuple):
 
 
 def copied_part(group: int, kind: int, payload: bytes) -> bytes:
-    """Return the part of an entry's payload that is copied: all, or only the head of a batch of messages."""
+    """Return the part of an entry to store in the segment's copy file: all of it, except for any messages."""
     is_bulk = kind == KIND_DATA and group != METADATA_GROUP and payload and payload[0] in BULK_KINDS
     return strip_messages(payload) if is_bulk else payload
 
@@ -57,7 +57,7 @@ def pack_copy(offset: int, header: bytes, payload: bytes) -> bytes:
 
 
 def pack_batch_copies(batch: Batch) -> Iterator[bytes]:
-    """Yield the items for the records of ``batch`` and for its trailer."""
+    """Yield the redundant copies of a write batch's records and trailer, encoded for the segment's copy file."""
     for (item, offset, _), header in zip(batch.placed_items, batch.headers, strict=True):
         if isinstance(item, Entry):
             payload = copied_part(item.group, item.kind, item.payload)
@@ -104,7 +104,7 @@ def read_copies(segment_path: Path, salt: int) -> dict[int, RecordCopy]:
 
 
 def iter_copies(segment_path: Path, salt: int) -> Iterator[tuple[int, RecordCopy]]:
-    """Yield the items of ``read_copies`` one at a time."""
+    """Yield (offset, copy) for each record in a segment's copy file whose header is intact."""
     try:
         data = read_file(copy_path(segment_path))
     except FileNotFoundError:

@@ -149,7 +149,7 @@ def unpack_segment_header(data: bytes, path: Path) -> tuple[int, int] | None:
 
 
 def read_segment_header(path: Path) -> tuple[int, int] | None:
-    """Like ``unpack_segment_header``, for the file at ``path``. Return None if it is missing."""
+    """Return (number, salt) from a segment file's header, or None if the file is missing or the header invalid."""
     try:
         header = unpack_segment_header(read_file(path, SEGMENT_HEADER_BYTES), path)
     except FileNotFoundError:

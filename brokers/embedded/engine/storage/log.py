@@ -296,7 +296,7 @@ class Log:
 
     @property
     def damage_totals(self) -> Mapping[str, int]:
-        """See ``Catalog.damage_totals``."""
+        """The numbers of damaged records that were ``found``, ``repaired`` and ``discarded``."""
         return self._catalog.damage_totals
 
     def term_at(self, group: int, index: int) -> int | None:

@@ -20,7 +20,7 @@ RecordLocation = tuple[SegmentHandle, int, int]
 
 
 def read_entries(catalog: Catalog, group: int, low: int, high: int, max_bytes: int) -> list[Entry]:
-    """See ``Log.read``."""
+    """Read a group's entries ``low`` to ``high`` from the cache or the disk. See ``Log.read``."""
     with catalog.lock:
         state = catalog.groups.get(group)
         if low == high and state is not None and (entry := state.cached_entries.get(low)) is not None:
@@ -105,7 +105,7 @@ def read_record(
 
 
 def read_snapshot(catalog: Catalog, group: int) -> Snapshot:
-    """See ``Log.snapshot``."""
+    """Return the group's latest snapshot, even if it is not written yet. See ``Log.snapshot``."""
     with catalog.lock:
         state = catalog.groups.get(group)
         if state is not None and state.pending_snapshots and state.pending_snapshots[-1][1:3] == state.base:

@@ -185,7 +185,7 @@ class Reclaimer:
         }
 
     def _are_markers_obsolete(self, segment: Segment, to_delete: set[int]) -> bool:
-        """Return whether no older retained segment mentions a group that ``segment`` removes or repairs."""
+        """Return whether the removal and repair markers in ``segment`` affect no older segment that is retained."""
         return not self._is_in_earlier_segment(
             segment.number, segment.removed_groups | segment.repaired_groups, to_delete
         )

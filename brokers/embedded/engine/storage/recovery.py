@@ -122,7 +122,7 @@ def recover(folder: Path, catalog: Catalog, disk: Disk, reserve: ReserveFile, sy
 
 
 def _is_current_copy_file(temp_path: Path) -> bool:
-    """Return whether a crash has interrupted a compaction after it replaced the segment of this copy file."""
+    """Return whether a temporary copy file is valid, because compaction replaced its segment before a crash."""
     final_path = temp_path.with_suffix("")
     if final_path.suffix != copies.SUFFIX or not final_path.stem.isdecimal():
         return False
@@ -217,7 +217,7 @@ def _scan_file(
 def _pack_missing_copies(
     data: Buffer, salt: int, result: ScanResult, existing: dict[int, copies.RecordCopy]
 ) -> Iterator[bytes]:
-    """Yield the items that a crash has prevented from being written to the copy file."""
+    """Yield the encoded copies of the intact records that a segment's copy file lacks after a crash."""
     for offset, header, is_intact in result.records:
         if is_intact and offset not in existing:
             start = offset + fmt.HEADER_BYTES

@@ -147,7 +147,7 @@ class Repairer:
             return {Fault(*entry[:3]) for entry in entries if patches.write_entry(entry)}
 
     def discard(self, faults: Iterable[Fault], build: Callable[[int, int, int, int], Entry]) -> int:
-        """Overwrite damaged entries with ``build(group, index, term, length)``. Return the number overwritten."""
+        """Replace lost entries with tombstones from ``build(group, index, term, length)``. Return their number."""
         with _Patches(self._catalog, self._disk, "discarded") as patches:
             locations = ((fault, patches.locate(fault)) for fault in faults)
             return sum(
@@ -158,7 +158,7 @@ class Repairer:
 
 
 class _Patches:
-    """Overwrites damaged records in place. They stop being faults when the block ends and they are durable."""
+    """A context manager that overwrites damaged records in place. On exit, it syncs and clears their faults."""
 
     def __init__(self, catalog: Catalog, disk: Disk, outcome: str) -> None:
         self._catalog = catalog

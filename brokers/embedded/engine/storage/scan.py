@@ -54,7 +54,7 @@ class ScanResult(NamedTuple):
 
 
 class ScannedRecord(NamedTuple):
-    """A record whose header is known. ``is_intact`` refers to its payload."""
+    """A log record that a segment scan has found. Its header is known, and ``is_intact`` refers to its payload."""
 
     offset: int
     header: fmt.Header

@@ -26,7 +26,7 @@ SPARSE_RATIO = 4
 def search_entries(
     catalog: Catalog, group: int, low: int, high: int, terms: Sequence[bytes]
 ) -> tuple[list[int], int]:
-    """See ``Log.search``."""
+    """Return the indexes of entries that may contain ``terms``, and the next index to search (``Log.search``)."""
     with catalog.lock:
         state = catalog.groups.get(group)
         span = None if state is None else state.span_of(low)

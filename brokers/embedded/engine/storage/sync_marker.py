@@ -31,7 +31,7 @@ _SLOT_BYTES = 32
 
 
 class SyncMarker:
-    """A file with one slot per node ID. The file is created if it does not exist."""
+    """A file that records how far each node has synced its log, to detect lost data. It is created if missing."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

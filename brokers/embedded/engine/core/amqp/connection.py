@@ -413,7 +413,7 @@ class Connection:
 
     @property
     def _yields_to_consumers(self) -> bool:
-        """Return whether the buffered input seems to contain publishes but no ack.
+        """Return whether to postpone this connection's input, because it seems to have publishes but no ack.
 
         Such input waits for other connections. A consumer gets at most one prefetch window per event loop
         iteration, so it would otherwise fall behind the publishers.

@@ -65,7 +65,7 @@ class TimeSlice:
         self.deferred_count += 1
 
     def run(self, action: Callable[[], None], lane: Hashable = None) -> None:
-        """Call ``action`` now, or in a later event loop iteration if this one is far over its time.
+        """Call ``action`` now, or defer it if this event loop iteration has far exceeded its time slice.
 
         Use this for work that can arrive in bulk.
         """

@@ -33,7 +33,7 @@ class Unacked(dict[int, tuple["Consumer", int]]):
         self._lowest_tag = 1
 
     def claim_oldest(self, tag: int) -> bool:
-        """Return whether ``tag`` is known to be the lowest unacked one, so that a multiple ack covers no other.
+        """Return whether a multiple ack of ``tag`` is known to cover only that tag, the lowest unacked one.
 
         The caller must then remove it.
         """

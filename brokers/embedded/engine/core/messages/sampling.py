@@ -70,7 +70,7 @@ class Sampler:
 
 @dataclass(slots=True)
 class Selection:
-    """The messages to show, oldest first, and the number of those that the search rejected.
+    """The sampled messages that match a live tail's search, oldest first, and the number that it rejected.
 
     ``gaps`` counts the rejected messages that could not be searched completely, by ``SearchGap``.
     """
@@ -105,7 +105,7 @@ def select(
 
 
 class TimeAllowance:
-    """A token bucket for CPU time. Overspending is a debt, because one message cannot be searched in parts."""
+    """A token bucket that limits the CPU time of searches. It can go negative: a message is searched as a whole."""
 
     MAX_BURST_S: Final = 1.0
     """Unused allowance accumulates for at most this long."""
@@ -115,7 +115,7 @@ class TimeAllowance:
         self._balance = 0.0
 
     def refill(self, now: float, share: float) -> float:
-        """Add ``share`` of the time since the last call, and return the seconds that may be spent."""
+        """Credit the fraction ``share`` of the time since the last call, and return the available CPU seconds."""
         self._balance = min(self._balance + (now - self._refilled_at) * share, self.MAX_BURST_S * share)
         self._refilled_at = now
         return self._balance

@@ -201,7 +201,7 @@ def _may_match_binary_value(part: str) -> bool:
 
 
 def _packed_integer_hints(number: int) -> tuple[bytes, ...]:
-    """Return the lowercase byte strings that can follow the name of a header that holds ``number``."""
+    """Return prefilter hints for a header with the value ``number``: its possible wire encodings, lowercased."""
     hints = {b"a", b"d"}
     for letter, codes in _INTEGER_FORMATS.items():
         for code in codes:

@@ -30,7 +30,7 @@ MAX_NAME_CHARS = 255
 
 
 def source_key(host: str) -> str:
-    """Return the unit that limits apply to: an IPv4 address, or the /64 that a single IPv6 host usually owns."""
+    """Return a client's throttling key: its IPv4 address, or the /64 that a single IPv6 host usually owns."""
     if ":" not in host:
         return host
     address = ip_address(host.partition("%")[0])

@@ -61,7 +61,7 @@ def _decode(text: str) -> str:
 
 
 class Grant(NamedTuple):
-    """One scope, within a virtual host that it matches."""
+    """The permission that one OAuth scope gives in a virtual host: an access type, and name and key patterns."""
 
     access: str
     name: Wildcard

@@ -76,7 +76,7 @@ def rank_candidates(matching: Iterable[Policy], chosen: str | None = None) -> tu
 
 
 def setting_origins(vhost: VHost, queue: QueueInfo) -> tuple[Setting, ...]:
-    """Return ``explain_settings`` for a queue of the embedded cluster."""
+    """Return the effective settings of an embedded cluster's queue, with their sources."""
     return explain_settings(queue.arguments, queue.type, *effective_policy(vhost, queue))
 
 

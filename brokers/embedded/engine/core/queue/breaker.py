@@ -19,7 +19,7 @@ MAX_POISON_MESSAGES: Final = 16
 
 @dataclass(slots=True)
 class _OutcomeBatch:
-    """The outcomes that arrived in one event loop iteration."""
+    """The numbers of all and of failed deliveries that were settled in one event loop iteration."""
 
     total: int = 0
     failed: int = 0
@@ -28,7 +28,7 @@ class _OutcomeBatch:
 
 
 class FailureWindow:
-    """The outcomes of the latest deliveries, while the breaker is closed.
+    """A sliding window of the latest delivery outcomes, which decides when a closed circuit breaker opens.
 
     Nodes report acks and rejections in separate batches, so their order within an event loop iteration means
     nothing. The window therefore gains and loses whole iterations, and may exceed its nominal size.
@@ -59,7 +59,7 @@ class FailureWindow:
             current.total += count
 
     def record_abandoned(self, held: IntervalSet, *, is_failure: bool) -> None:
-        """Count a consumer that left as one failure, because it never processed most of what it prefetched."""
+        """Count a departed consumer's unacked messages as one failure, because most were only prefetched."""
         if is_failure and held:
             first, _ = next(held.runs())
             self.record([(first, first + 1)], is_success=False)
@@ -90,7 +90,7 @@ class FailureWindow:
                 del self._failures_by_position[position]
 
     def _sample(self) -> tuple[int, int]:
-        """Return (failed, total). The message that failed most often counts once, as it may be a poison message."""
+        """Count (failed, total) deliveries. The message that failed most often counts once: it may be poison."""
         repeats = max(self._failures_by_position.values(), default=1) - 1
         return self._failed - repeats, self._total - repeats
 
@@ -107,7 +107,7 @@ class FailureWindow:
 
 
 class Probes:
-    """Schedules and evaluates single deliveries, while the breaker is open. Times are in milliseconds."""
+    """Schedules and evaluates the trial deliveries (probes) of an open circuit breaker. Times are milliseconds."""
 
     def __init__(
         self, rules: BreakerRules, failed_count: int, now: int, suspects: Sequence[int] = ()
@@ -162,7 +162,7 @@ class Probes:
                 self._record_probe(position, is_success)
 
     def record_abandoned(self, held: IntervalSet, *, is_failure: bool) -> None:
-        """Record returned messages. Unless ``is_failure``, a probe among them is replaced at once."""
+        """Handle a departed consumer's unacked probes: they fail if ``is_failure``, or are replaced at once."""
         for position in sorted(self.in_flight):
             if position in held:
                 self._record_probe(position, False if is_failure else None)

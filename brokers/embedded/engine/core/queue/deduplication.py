@@ -54,9 +54,9 @@ IN_QUEUE, OWN_WINDOW = 0, 1
 
 
 class DeduplicationRule(NamedTuple):
-    """A key must be unique among the last ``size`` keys in ``scope``, for ``ttl`` milliseconds.
+    """The deduplication settings of a queue or an exchange.
 
-    0 means no limit.
+    A key must be unique among the last ``size`` keys in ``scope``, for ``ttl`` milliseconds. 0 means no limit.
     """
 
     scope: int

@@ -52,12 +52,15 @@ class UnreadyBytes:
         self._remaining_estimate = 0
 
     def start_recount(self, ready: IntervalSet, estimate: int) -> None:
-        """Start comparing ``estimate`` with the real size of the ``ready`` messages."""
+        """Start a recount, which measures how far ``estimate`` exceeds the real size of the ``ready`` messages."""
         self.uncounted, self._remaining_estimate = ready, estimate
         self.overestimate = 0 if ready else estimate
 
     def recount(self, first: int, sizes: list[int]) -> None:
-        """Report the sizes of the messages from position ``first`` on to the recount in progress."""
+        """Correct the estimated size of the ready messages with the real body ``sizes`` from position ``first`` on.
+
+        This has an effect only after ``start_recount``. Once all messages are counted, it sets ``overestimate``.
+        """
         if self.uncounted:
             for low, high in self.uncounted.remove(first, first + len(sizes)):
                 self._remaining_estimate -= sum(sizes[low - first : high - first])
@@ -147,7 +150,7 @@ class Dispatcher:
             self._ready.remove(first, end)
 
     def group_by(self, header: str | None, read: Callable[[int], EntryMessages]) -> None:
-        """Deliver by the message groups in ``header`` from now on, or without groups if it is None."""
+        """Enable message groups, with the group name in the message header ``header``. None disables them."""
         self.state.group_by(header)
         index = self.state.groups
         if index is None:
@@ -450,7 +453,7 @@ class Dispatcher:
         return ready_run is not None and ready_run.first >= state.watermark
 
     def may_have_more(self) -> bool:
-        """Return whether a ``take`` that found no message may find one in a later event loop iteration."""
+        """Return whether a message may become deliverable in a later iteration, although ``take`` found none."""
         # Unexpired messages may follow the expired ones.
         return bool(self.expired) or self.is_blocked_by_watermark() or self.is_searching
 
@@ -516,9 +519,9 @@ class Dispatcher:
         return None if ready_run is None else ready_run.first
 
     def oldest_of_tiers(self) -> int | None:
-        """Like ``head``, but return the older of a quorum queue's next normal and next high-priority message.
+        """Return the position of the older of a quorum queue's next normal and next high-priority message.
 
-        Return None unless the queue has both priorities.
+        Like ``head``, this skips expired messages. Return None unless the queue has both priorities.
         """
         ready_run = self._next(1, self.state.next_position, self._ready.oldest_of_tiers)
         return None if ready_run is None else ready_run.first

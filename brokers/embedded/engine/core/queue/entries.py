@@ -55,7 +55,7 @@ HIGH_PRIORITY_FLAG = 0x0002
 
 
 class EntryLost(LookupError):
-    """The entry at a log index is a tombstone. Its messages were settled."""
+    """Raised on reading a log entry that was lost to disk damage (a tombstone). Its messages were settled."""
 
     def __init__(self, index: int) -> None:
         super().__init__(f"the settled messages in log entry {index} were lost to disk damage")
@@ -173,7 +173,7 @@ def decode_keys(payload: bytes) -> Iterator[DeduplicationKey]:
 
 
 def strip_messages(payload: bytes) -> bytes:
-    """Return the *head* of an entry in ``BULK_KINDS``: its fixed-size header and its deduplication keys."""
+    """Return a ``BULK_KINDS`` entry without its messages. This *head* is its header and deduplication keys."""
     if payload[0] != KEYED:
         return payload[:TABLE_OFFSET]
     end = len(payload) - _COUNT.size
@@ -227,7 +227,7 @@ class EntryMessages:
         return ([stop - base_offset for stop in ends] if base_offset else list(ends)), data
 
     def view(self, first: int, end: int) -> tuple[list[int], bytes]:
-        """Like ``slice``, but return large data as a memoryview of the entry."""
+        """Return the end offsets and bytes of messages [first, end) like ``slice``, without copying large data."""
         base_offset = self.ends[first - 1] if first else 0
         if self.ends[end - 1] - base_offset <= ZERO_COPY_BYTES:
             return self.slice(first, end)

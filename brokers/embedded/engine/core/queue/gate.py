@@ -20,10 +20,10 @@ MAX_GET_WAIT_MS: Final = 1000
 
 
 class Gate:
-    """The gate of one queue leader. Times are Unix milliseconds from a steady clock.
+    """Limits a queue leader's deliveries according to the pause, the rate limit and the circuit breaker.
 
-    In each event loop iteration, call ``update``. If that returns true, deliver at most ``allowance`` messages,
-    report them with ``record_delivery``, and call ``finish``.
+    Times are Unix milliseconds from a steady clock. In each event loop iteration, call ``update``. If that returns
+    true, deliver at most ``allowance`` messages, report them with ``record_delivery``, and call ``finish``.
     """
 
     __slots__ = (
@@ -75,7 +75,7 @@ class Gate:
         self._change(self.record.without_pause()._replace(resume_rate=rate, resume_rate_until=rate_until))
 
     def close_breaker(self, poison: Sequence[int] = ()) -> None:
-        """Close the circuit breaker with an empty window that ignores the messages at the positions ``poison``."""
+        """Close the circuit breaker and reset its counts. Ignore later failures at the positions in ``poison``."""
         self.breaker = None if self.rules.breaker is None else FailureWindow(self.rules.breaker, poison)
         self._change(self.record.with_closed_breaker())
 
@@ -96,7 +96,7 @@ class Gate:
         return encode_gate(self.record)
 
     def on_committed(self) -> None:
-        """Record that the oldest uncommitted result of ``take_entry`` was applied."""
+        """Record that the oldest pending gate change (a log entry from ``take_entry``) is committed."""
         if self._proposed_revisions:
             self.committed_revision = self._proposed_revisions.popleft()
 
@@ -132,7 +132,7 @@ class Gate:
 
     @property
     def should_get_wait(self) -> bool:
-        """True if only the rate limit withholds a message, and not for long."""
+        """True if a ``basic.get`` should wait, because only the rate limit delays the message, and only briefly."""
         is_stopped = self.paused or self.probes is not None
         return not is_stopped and self._limiter.next_token_at <= self._now + MAX_GET_WAIT_MS
 
@@ -214,7 +214,7 @@ class Gate:
         return not self.paused and (self.record.resume_rate is not None or self.probes is not None)
 
     def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int, blocked_count: int) -> None:
-        """End the iteration.
+        """After delivering, schedule the next attempt, or end a resume rate or open breaker without a backlog.
 
         Args:
             has_backlog: True if messages are still ready.

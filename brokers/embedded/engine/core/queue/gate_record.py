@@ -10,7 +10,7 @@ from brokers.embedded.engine.core.queue.entries import GATE
 
 
 class GateRecord(NamedTuple):
-    """What a new leader must know to restrict deliveries as its predecessor did.
+    """The replicated state of a queue's pause and circuit breaker, from which a new leader continues.
 
     Each log entry replaces the whole record. Times are Unix milliseconds from the cluster's steady clock.
     """
@@ -62,7 +62,7 @@ def export_pause(record: GateRecord, arguments: Arguments) -> dict[str, Any] | N
 
 
 def encode_gate(record: GateRecord) -> bytes:
-    """Encode the log entry that replaces the record."""
+    """Encode the log entry that sets a queue's pause and circuit breaker state to ``record``."""
     return bytes((GATE,)) + to_compact_json(record._asdict()).encode("ascii")
 
 

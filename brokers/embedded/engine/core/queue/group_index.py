@@ -70,7 +70,7 @@ def _name_of_value(value: bytes) -> bytes | None:
 
 
 class _Block:
-    """The keys of ``BLOCK_MESSAGES`` consecutive positions."""
+    """A part of the index: the message group keys of ``BLOCK_MESSAGES`` consecutive queue positions."""
 
     __slots__ = ("keys", "settlements_until_compaction")
 
@@ -108,12 +108,12 @@ class GroupIndex:
         return [_group_name(data, start + offset, field) for offset in offsets]
 
     def read_keys(self, messages: EntryMessages, first: int, end: int) -> list[int]:
-        """Like ``read_names``, but return keys."""
+        """Return the group key (name hash) of each of a log entry's messages [first, end), or ``NO_GROUP``."""
         names = self.read_names(messages, first, end)
         return [NO_GROUP if name is None else hash(name) or 1 for name in names]
 
     def append(self, keys: list[int]) -> None:
-        """Store the keys of the messages from position ``end`` on."""
+        """Extend the index with the group keys of the next messages, which start at position ``self.end``."""
         start = 0
         while start < len(keys):
             number, offset = divmod(self.end, BLOCK_MESSAGES)
@@ -144,9 +144,10 @@ class GroupIndex:
         return len(keys)
 
     def keys(self, first: int, end: int) -> Sequence[int] | int:
-        """Return the keys of positions [first, end), or their common key. Those of settled messages are arbitrary.
+        """Return the group keys of the messages at positions [first, end), or one key that all of them share.
 
-        The positions must be indexed and in one block (see ``block_end``), and ``first`` must be unsettled.
+        The positions must be indexed and in one block (see ``block_end``), and ``first`` must be unsettled. The
+        keys of settled messages are arbitrary.
         """
         number, offset = divmod(first, BLOCK_MESSAGES)
         keys = self._blocks[number].keys
@@ -179,7 +180,7 @@ class GroupIndex:
         return None
 
     def block_end(self, position: int) -> int:
-        """Return the highest ``end`` for which ``keys(position, end)`` is valid."""
+        """Return the end of the indexed part of the block with ``position``. ``keys`` cannot read past it."""
         return min(self.end, position - position % BLOCK_MESSAGES + BLOCK_MESSAGES)
 
     def settle(self, first: int, end: int) -> None:

@@ -35,7 +35,7 @@ MAX_SKIPPED_GROUPS: Final = 256
 
 
 class _GroupBacklog:
-    """The positions behind a group's head, in ascending order. Some may have left the queue."""
+    """The ascending positions of the messages that wait behind their group's first one. Some may be gone."""
 
     __slots__ = ("_bounds", "_start", "has_other_groups")
 
@@ -96,7 +96,7 @@ class _GroupBacklog:
 
 
 class GroupScheduler:
-    """Finds the ready messages that are heads or belong to no group, oldest first.
+    """Finds the deliverable messages, oldest first: the first of each group (its *head*), and ungrouped ones.
 
     It scans the queue only as far as needed to find one. Its memory therefore depends on the number of unacked
     messages and of messages behind them, but not on the number of groups in the queue.
@@ -313,7 +313,7 @@ class GroupScheduler:
             self._requeued_to_back.add(boundary, position, position + 1)
 
     def _scan(self) -> None:
-        """Advance the cursor by one step."""
+        """Scan the next few messages of the queue for deliverable ones, and advance the cursor past them."""
         state, index = self._state, self.index
         first = self._cursor = state.settled.next_gap(self._cursor, state.next_position)[0]
         if first >= state.next_position:
@@ -381,7 +381,7 @@ class GroupScheduler:
         return end > first
 
     def _scan_uniform(self, runs: list[Run], key: int) -> list[Run]:
-        """Register messages of one group. Return the new heads and the messages without a group."""
+        """Register scanned messages that all have the group ``key``. Return those that wait for no other."""
         if key == NO_GROUP:
             return runs
         candidates = []
@@ -395,7 +395,7 @@ class GroupScheduler:
         return candidates
 
     def _scan_mixed(self, runs: list[Run], keys: Sequence[int], base: int) -> list[Run]:
-        """Like ``_scan_uniform``, for messages whose ``keys`` start at position ``base``."""
+        """Register scanned messages of several groups (see ``_scan_uniform``). ``keys`` starts at ``base``."""
         heads, head_keys = self._heads, self._head_keys
         candidates = []
         for first, end in runs:

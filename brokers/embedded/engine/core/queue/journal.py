@@ -76,7 +76,7 @@ Recipient = tuple[int, bytes]
 
 
 class JournalRecord(NamedTuple):
-    """One event for ``size`` messages, starting at position ``first`` and spaced ``stride`` apart.
+    """A trace event, such as an ack, shared by ``size`` messages: every ``stride``-th from position ``first``.
 
     ``recipient`` indexes the journal's recipient table, or is ``UNKNOWN``. ``age_ms`` is relative to the
     journal's timestamp.

@@ -51,7 +51,7 @@ class PositionIndex:
         return len(self._bases)
 
     def start_of_last_runs(self, runs: int) -> int:
-        """Return the first message position of the last ``runs`` groups, from 1 to ``len(self)``."""
+        """Return the first message position covered by the newest ``runs`` index items (1 to ``len(self)``)."""
         return self._bases[-runs]
 
     def append(self, base: int, index: int, count: int) -> None:

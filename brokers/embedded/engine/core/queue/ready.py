@@ -32,7 +32,7 @@ class RequeuedToBack:
         self._order.append((boundary, first, end))
 
     def peek(self) -> tuple[int, int, int] | None:
-        """Return (boundary, first, end) of the messages that were requeued first, or None."""
+        """Return the earliest requeued messages as (position that they wait behind, first, end), or None."""
         while self._order:
             boundary, first, end = self._order[0]
             for low, high in self.positions.runs(first, end):
@@ -107,7 +107,7 @@ class ReadyMessages:
             self.expect_sparse_removals()
 
     def expect_sparse_removals(self) -> None:
-        """Make ``remove`` record positions instead of advancing the cursors to them.
+        """Optimize for out-of-order delivery: ``remove`` then records positions instead of advancing the cursors.
 
         With message groups, any number of ready messages may lie between a cursor and a delivered message.
         """
@@ -154,7 +154,7 @@ class ReadyMessages:
         return None
 
     def oldest_of_tiers(self, ceiling: int) -> ReadyRun | None:
-        """Return the next messages of the priority whose next message is older, or None without two tiers."""
+        """Return the older of the next normal and next high-priority messages, or None without these two tiers."""
         if not self._is_two_tier:
             return None
         runs = filter(None, (self._next_in_level(level, ceiling) for level in self._levels))
@@ -217,7 +217,7 @@ class ReadyMessages:
         return next((high for _, high in self.seen.runs(first, end)), None)
 
     def split_at_redelivery(self, first: int, end: int) -> tuple[int, bool]:
-        """Return the end of the prefix of [first, end) with the same redelivered flag, and that flag."""
+        """Return (stop, redelivered), where the messages [first, stop) of the range share that redelivered flag."""
         if first < self._redelivered_below:
             return min(end, self._redelivered_below), True
         if not self.seen.size:

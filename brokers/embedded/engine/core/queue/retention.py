@@ -16,7 +16,7 @@ Point = TypeVar("Point")
 
 
 def downsample(points: list[Point], max_points: int) -> None:
-    """If there are more than ``max_points``, drop every second point of the older half, except the first."""
+    """Reduce samples that exceed ``max_points``: drop every second one of the older half, but keep the first."""
     if len(points) > max_points:
         half = max_points // 2
         points[:half] = points[:half:2]
@@ -74,7 +74,7 @@ class RetentionMarks:
         return self.oldest_within(max_bytes, max_age, now)
 
     def oldest_within(self, max_bytes: int, max_age: int, now: int) -> int:
-        """Like ``keep_from``, but always retain the messages since the last sample, regardless of age."""
+        """Return the first position to retain, like ``keep_from``, but always keep those since the last sample."""
         by_size = bisect_right(self._marks, self.total - max_bytes, key=lambda mark: mark.size)
         by_age = bisect_right(self._marks, now - max_age, key=lambda mark: mark.stamp)
         offset = max(by_size, by_age, 1) - 1

@@ -24,7 +24,7 @@ _SALVAGE_ORIGIN = 0
 
 
 def build_placeholder(head: bytes) -> bytes | None:
-    """Return a payload that changes a queue's state like the lost one with this ``head``.
+    """Build a substitute for a lost log entry, which has the same effect on the queue's state.
 
     ``head`` is the result of ``entries.strip_messages``. A publish takes the same positions and deduplication
     keys, without priorities. Return None if ``head`` does not determine the effect.
@@ -150,7 +150,7 @@ def set_start_position(state: QueueState, position: int) -> None:
 
 
 def republish(pieces: Iterable[EntrySlice], read: Callable[[int], EntryMessages]) -> Iterator[bytes]:
-    """Yield one publish entry for each piece. The messages keep their publish time, and so their expiry."""
+    """Yield a publish entry for each slice of salvaged messages. They keep their publish time and expiry."""
     for serial, (entry, first, end) in enumerate(pieces, 1):
         messages = read(entry)
         ends, data = messages.view(first, end)

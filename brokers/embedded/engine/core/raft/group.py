@@ -520,7 +520,7 @@ class Group:
         return progress.state is _REPLICATE and self._has_quorum_without(progress)
 
     def _has_quorum_without(self, progress: Progress) -> bool:
-        """Return whether this node and the healthy followers with higher ranks form a quorum."""
+        """Return whether a follower is spare: this node and healthy, higher-ranked followers form a quorum."""
         voters, rank = self.membership.voters, progress.peer.rank
         count = int(self.context.me in voters)
         for other in self.progress.values():

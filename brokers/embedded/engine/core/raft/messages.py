@@ -30,7 +30,7 @@ class PreVote(NamedTuple):
 
 
 class PreVoteResponse(NamedTuple):
-    """``term`` is the requested term if the pre-vote is granted, and the responder's term otherwise."""
+    """Grants or denies a pre-vote. ``term`` is the requested term if granted, and otherwise the responder's."""
 
     group: int
     term: int
@@ -48,7 +48,7 @@ class RequestVote(NamedTuple):
 
 
 class RequestVoteResponse(NamedTuple):
-    """``term`` is the responder's term."""
+    """Grants or denies a vote. ``term`` is the responder's term."""
 
     group: int
     term: int

@@ -110,7 +110,7 @@ class MultiRaft:
 
     @property
     def damaged_groups(self) -> list[int]:
-        """The groups that ``damaged_count`` counts."""
+        """The groups that do not vote because their logs may have lost acknowledged data."""
         return [group.id for group in self._groups.values() if group.damaged]
 
     @property
@@ -348,7 +348,7 @@ class MultiRaft:
             group.mark_damaged()
 
     def abstain(self, group: int, is_abstaining: bool) -> None:
-        """See ``Group.abstain``."""
+        """Stop this node from leading and campaigning in ``group``, or allow it again. It continues to vote."""
         self._groups[group].abstain(is_abstaining)
 
     def resume_replication(self, group: int) -> None:

@@ -170,7 +170,7 @@ class NodeContext:
         held.append((node, message))
 
     def notify_when_durable(self, group: Group, message: LocalEvent) -> None:
-        """Have ``persisted`` return ``message`` once the latest record of ``group`` is durable."""
+        """Queue a local event, which ``persisted`` returns once the latest record of ``group`` is durable."""
         self._local_events.setdefault(group.write_token, []).append(message)
 
     def forget(self, group: int) -> None:

@@ -27,9 +27,9 @@ def check_local_random_binding(binding: Binding, queues: Mapping[str, QueueInfo]
 
 
 class LocalChooser:
-    """Makes the choices of one exchange on one node.
+    """Picks the destination queue of each message for one local random exchange on one node.
 
-    They are hashes of a counter, so that a simulation can be reproduced. The counter is not replicated.
+    The choices are hashes of a counter, so that a simulation can be reproduced. The counter is not replicated.
     """
 
     def __init__(self) -> None:

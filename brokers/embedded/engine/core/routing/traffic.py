@@ -32,7 +32,7 @@ _group_of = attrgetter("group")
 
 
 class ExchangeCounters:
-    """The messages that were published to one exchange."""
+    """Counts the messages that were published to one exchange."""
 
     __slots__ = ("_sampled", "definition", "dropped", "extra_copies", "name", "rates", "returned", "routed")
 
@@ -69,7 +69,7 @@ class ExchangeCounters:
 
 
 class PublishFlow:
-    """The messages of one publisher that one exchange routed to one set of queues."""
+    """The count and rate of a *flow*: one publisher's messages through one exchange to one set of queues."""
 
     __slots__ = ("exchange", "idle_s", "published", "queues", "rate", "sampled")
 
@@ -93,7 +93,7 @@ class PublishFlow:
 
 
 class ClosedConnections(NamedTuple):
-    """The closed connections of one user from one host. Some clients connect for each message."""
+    """Represents a user's closed connections from one host as one publisher. Some clients connect per message."""
 
     vhost: str
     user: str
@@ -101,7 +101,7 @@ class ClosedConnections(NamedTuple):
 
 
 class _Flows(dict[tuple[ExchangeCounters, tuple[int, ...]], PublishFlow]):
-    """The flows of one publisher."""
+    """One publisher's ``PublishFlow`` counters. Their total ``weight`` is limited, to bound memory use."""
 
     __slots__ = ("weight",)
 
@@ -111,7 +111,7 @@ class _Flows(dict[tuple[ExchangeCounters, tuple[int, ...]], PublishFlow]):
 
 
 class PublishTraffic:
-    """The exchange counters and the flows of one node.
+    """A node's publish statistics: by exchange, and by *flow* (publisher, exchange and destination queues).
 
     Exchange counters are always exact. Flows are limited for each publisher and for the node; beyond the limits,
     messages are not attributed to their publisher.

@@ -202,7 +202,7 @@ class ExpiryAndLimits:
         return count, bodies
 
     def proposed(self, index: int) -> None:
-        """Track a proposed entry. Publish entries must come first, in the order of their admission."""
+        """Record the log index of a proposed entry. Publish entries must come first, in order of admission."""
         if self._admitted:
             self._unapplied_publishes[index] = self._admitted.popleft()
 
@@ -408,7 +408,7 @@ class ExpiryAndLimits:
             self.due = min(self.due, end)
 
     def _classify_expiry(self, first: int, end: int) -> tuple[int, bool]:
-        """Return where the expiry status of messages [first, end) changes, and whether the first has expired."""
+        """Return (stop, is_expired), where the messages [first, stop) of the range are all expired or all not."""
         if first >= self._first_unoffered:
             return end, False
         entry, base, size = self._state.locate(first)

@@ -238,7 +238,7 @@ class QueueLeader:
             self._dispatch(node, message)
 
     def defer(self, node: int, message: m.Message) -> None:
-        """Leave a message, and all that follow it, to ``pump``."""
+        """Queue a session message for ``pump`` to handle later. Subsequent messages wait behind it."""
         self._backlog.append(partial(self._dispatch, node, message))
 
     def _process_backlog(self) -> bool:
@@ -269,7 +269,7 @@ class QueueLeader:
         self._run_in_order(self.restart_session, node)
 
     def restart_session(self, node: int) -> None:
-        """Start the handshake at once. All earlier messages of ``node`` must have been handled."""
+        """Reset the session with ``node`` and start a handshake now. Handle its earlier messages first."""
         self._forget_session(node)
         self.attachments.suspend_node(node)
         self._handshakes.send_hello(node)

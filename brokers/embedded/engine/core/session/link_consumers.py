@@ -298,7 +298,7 @@ class LinkConsumers:
         return [linked.consumer for linked in active if linked.on_attached is None]
 
     def end_gets(self) -> None:
-        """Answer all gets after the queue has closed."""
+        """Answer all pending ``basic.get`` requests as empty, because the queue has closed."""
         gets, self.gets = self.gets, {}
         for _, _, done in gets.values():
             done(None, 0)

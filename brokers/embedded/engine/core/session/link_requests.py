@@ -107,7 +107,7 @@ class LinkRequests:
             on_applied()
 
     def on_queue_closed(self) -> None:
-        """Answer all requests."""
+        """Complete all pending requests without the leader, because the queue is deleted or has crashed."""
         requests, self.pending = self.pending, {}
         for request in requests.values():
             # A ``Close`` that was sent may be what deleted the queue, so it must not be repeated on a successor.

@@ -79,7 +79,7 @@ class LinkSettlements:
             self._schedule_acks(self._link)
 
     def commit(self, done: Callable[[bool], None]) -> None:
-        """See ``client.Queue.commit_settlements``."""
+        """Call ``done`` once all earlier settlements are committed. See ``client.Queue.commit_settlements``."""
         if self._link.crashed or self._link.is_deleted:
             done(self._link.is_deleted)
             return
@@ -147,14 +147,14 @@ class LinkSettlements:
                 self._waiters.pop(number)(True)
 
     def on_queue_closed(self) -> None:
-        """Answer the callers of ``commit``."""
+        """Complete the pending ``commit`` calls. They succeed if the queue was deleted, and fail if it crashed."""
         waiters, self._waiters = self._waiters, {}
         for on_settled in waiters.values():
             on_settled(self._link.is_deleted)
 
 
 def _can_acks_wait(consumer: ClientConsumer, count: int) -> bool:
-    """Return whether the leader can keep delivering to ``consumer`` as usual without its last ``count`` acks."""
+    """Return whether ``count`` acks can be delayed for batching without affecting deliveries to ``consumer``."""
     # With arguments such as a priority, the exact credit decides which consumer gets a message.
     if consumer.granted_credit is not None or consumer.is_get_holder or consumer.arguments:
         return False

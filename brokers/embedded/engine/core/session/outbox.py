@@ -98,12 +98,12 @@ class PendingRequests:
                 self._outbox.messages.append((node, message))
 
     def release_after_settlements(self) -> None:
-        """Queue the gets that waited for settlements to be served next."""
+        """Release the ``basic.get`` requests that waited for earlier acks and rejects, to be served next."""
         self.gets += self.after_settlements
         self.after_settlements = []
 
     def defer_until_settled(self, replies: list[tuple[int, m.Message]]) -> None:
-        """Hold the gets that followed uncommitted settlements until the entry with ``replies`` is committed."""
+        """Hold ``basic.get`` requests until earlier settlements commit, in that log entry's ``replies``."""
         replies.extend(self.after_settlements)
         self.after_settlements = []
 

@@ -81,7 +81,7 @@ class QueueCommands:
         )
 
     def take_close_deadline(self, now: int) -> int:
-        """Return the deadline (ms) for ``serve`` and reset it. A ``Close`` that keeps waiting sets it again."""
+        """Return and reset the time (ms) until which an if-empty delete may wait. ``serve`` may set it again."""
         deadline, self.close_deadline = min(self.close_deadline, now + CLOSE_GRACE_MS), NEVER
         return deadline
 

@@ -186,7 +186,7 @@ class Coalescer:
 
 
 class UnjournaledEvents:
-    """Events that a replica has applied since the last journal entry, for it to record if it becomes leader.
+    """Message trace events since the last journal entry, which a replica records if it becomes the leader.
 
     The log contains neither the consumer nor the time of these events, so both are unknown.
     """

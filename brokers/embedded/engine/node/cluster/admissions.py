@@ -17,7 +17,7 @@ def addressable_nodes(state: MetadataState) -> dict[int, NodeConfig]:
 
 
 def replaced_nodes(state: MetadataState) -> dict[str, set[int]]:
-    """Return the nodes whose peer address was removed when their replacement joined, by machine."""
+    """Return the IDs of the nodes that a new machine has replaced, by machine. They have no peer address."""
     addressable = addressable_nodes(state)
     replaced: dict[str, set[int]] = {}
     for info in state.nodes.values():
@@ -50,7 +50,7 @@ def find_admitted(
 def join_response(
     config: ClusterConfig, state: MetadataState, new_node: NodeConfig, secret: bytes, files: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the argument for ``ClusterConfig.join`` on the machine of ``new_node``."""
+    """Build the cluster configuration that a joining machine receives and passes to ``ClusterConfig.join``."""
     # Lagging metadata can still list a node whose replacement, with a higher ID, has taken its name.
     others = {node.name: node for node in known_nodes(config, state) if node.host != new_node.host}
     return {

@@ -41,7 +41,7 @@ class Draining:
 
     @property
     def stop_requested_at(self) -> float | None:
-        """Unix time of the first call of ``prepare_stop``, or None if the announcement has expired."""
+        """Unix time at which ``prepare_stop`` first announced a shutdown, or None if that has expired."""
         return self._stop_requested_at if self._scheduler.now() < self._stop_expires_at else None
 
     def prepare_stop(self, *, transfer: bool) -> int:

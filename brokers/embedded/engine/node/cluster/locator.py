@@ -55,7 +55,7 @@ class DiscoveredNode(NamedTuple):
 
 
 class PeerLocator(Api):
-    """Searches for unreachable nodes, and records verified moves in ``cluster.json``."""
+    """Finds unreachable nodes whose address has changed, and saves their verified hosts in ``cluster.json``."""
 
     def __init__(self, cluster: ClusterLayer, credentials: Credentials) -> None:
         super().__init__(cluster.metadata)
@@ -70,7 +70,7 @@ class PeerLocator(Api):
         self._last_warnings: dict[int, str] = {}
 
     async def run(self) -> None:
-        """Search until canceled. Return at once in a cluster that is only on loopback."""
+        """Search for unreachable nodes until canceled. Return at once in a cluster that is only on loopback."""
         if (tls := self._credentials.links) is None:
             return
         async with asyncio.TaskGroup() as self._tasks:
@@ -129,7 +129,7 @@ class PeerLocator(Api):
         self._spawn(("visit", host, port), partial(self._exchange_hosts, tls, host, port))
 
     async def _exchange_hosts(self, tls: TlsContexts, host: str, port: int) -> None:
-        """Exchange hosts with the nodes that answer at ``host`` and have no link."""
+        """Learn the current host of each disconnected node that answers at ``host``, and announce ours to it."""
         for responder in await self._discover_nodes(tls, host, port):
             if responder.node_id in self._peers.links:
                 continue

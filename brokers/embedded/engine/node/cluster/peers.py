@@ -509,7 +509,7 @@ class Peers:
         return True
 
     async def _probe(self, other: NodeConfig) -> None:
-        """Add ``other`` to ``stopped`` if it refuses connections. A process may close its listener last."""
+        """Mark a peer as ``stopped`` if it refuses connections. Retry, as a process may close its listener last."""
         loop = asyncio.get_running_loop()
         for _ in range(PROBE_ATTEMPTS):
             try:

@@ -58,7 +58,7 @@ class DefaultAccess:
 
     @classmethod
     def from_environment(cls) -> DefaultAccess:
-        """Read the variables. Raise ``ConfigError`` for a value with which the cluster could not be created."""
+        """Read the ``MQ_DEFAULT_*`` variables. Raise ``ConfigError`` if one would prevent creating the cluster."""
         user, vhost = env.MQ_DEFAULT_USER, env.MQ_DEFAULT_VHOST
         if user == CONSOLE_USER:
             raise ConfigError(

@@ -416,7 +416,7 @@ class Replication:
 
     @property
     def has_work(self) -> bool:
-        """True if ``turn`` has something to do."""
+        """True if Raft may have records to write, messages to send or entries to apply in the next ``turn``."""
         return bool(self._unapplied) or self.multi.has_work
 
     def write(self) -> None:

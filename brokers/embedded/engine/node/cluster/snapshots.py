@@ -153,10 +153,10 @@ class Snapshots:
         return replica.state.marks.keep_from(size, int(settings.retention * factor), replica.clock())
 
     def _first_position_within_memory(self, replica: DurableReplica, now: float) -> int:
-        """Return the oldest position whose index fits in memory. Small messages reach this limit before the disk's.
+        """Limit retained history by the memory that its index needs, and return the oldest position to keep.
 
-        A queue may use an equal share, or more while other queues leave room. The retained messages of a stream
-        are its content, and are not released for this reason.
+        Small messages reach this limit before the disk's. A queue may use an equal share, or more while other
+        queues leave room. The retained messages of a stream are its content, and are not released for this reason.
         """
         replicas, index = self._queues.replicas, replica.state.index
         limit_bytes = max(self._queues.memory.limit_bytes, MIN_LIMIT_BYTES)

@@ -92,7 +92,7 @@ class NodeBroker:
         console: Keyring,
         oauth: OAuthSettings | None,
     ) -> None:
-        """``console`` holds the accepted passwords of the console's own user."""
+        """Build the broker's components. ``console`` holds the accepted passwords of the console's own user."""
         metadata, local, scheduler, clock = cluster.metadata, cluster.local, cluster.scheduler, cluster.clock
         connections = clients.connections
         self._me = local.me.id

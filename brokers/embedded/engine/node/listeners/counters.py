@@ -111,7 +111,7 @@ class Counters:
             self.deleted += isinstance(event, QueueDeleted)
 
     def add_queue_counts(self, queue_type: str, now: QueueCounts, previous: QueueCounts) -> None:
-        """Add the increase from ``previous`` to ``now`` to the totals of ``queue_type``."""
+        """Add the growth of a queue's counters, from ``previous`` to ``now``, to the totals of ``queue_type``."""
         total = self._queues.setdefault(queue_type, dict.fromkeys(now, 0))
         if now != previous:
             for name, count in now.items():

@@ -45,10 +45,10 @@ class ReplyQueue:
     group = -1
 
     def limit(self, consumer: ClientConsumer, on_applied: Callable[[], None] | None = None) -> None:
-        """See ``client.Queue``. Replies are not limited."""
+        """Ignore a prefetch change, because replies are not limited."""
 
     def settle(self, consumer: ClientConsumer, positions: Sequence[int], outcome: Outcome) -> None:
-        """See ``client.Queue``. Replies need no acknowledgement."""
+        """Do nothing, because replies need no acknowledgement."""
 
     def commit_settlements(self, done: Callable[[bool], None]) -> None:
         done(True)
@@ -205,7 +205,7 @@ class ReplyTarget:
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
-        """See ``client.Target``. No queue receives the message, so a mandatory one is also returned."""
+        """Deliver a reply to its consumer. No queue receives the message, so a mandatory one is also returned."""
         self._replies.deliver(self._address, route, header, body)
         if mandatory:
             channel.returned(route, header, body)

@@ -46,7 +46,7 @@ class Logins:
     """
 
     def __init__(self, metadata: Metadata, console: Keyring, loop: asyncio.AbstractEventLoop) -> None:
-        """``console`` holds the accepted passwords of the console's own user."""
+        """Set up authentication. ``console`` holds the accepted passwords of the console's own user."""
         self._metadata = metadata
         self._console = console
         self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}

@@ -186,7 +186,7 @@ class PublishRouter:
         return self._sampled(target, virtual_host, visited) if visited else target
 
     def _sampled(self, target: Target, vhost: VHost, exchanges: set[str]) -> Target:
-        """Wrap ``target`` if any of the ``exchanges`` on its route has a live tail."""
+        """Return ``target``, wrapped to sample its messages if any of the ``exchanges`` has a live tail."""
         samplers = self._taps.samplers(vhost.name, exchanges)
         return SampledTarget(target, samplers) if samplers else target
 

@@ -160,7 +160,7 @@ class TopologyRequests:
             )
 
     def context(self, channel: ClientChannel) -> Context:
-        """Return the state that the names and permissions in a channel's method are resolved with."""
+        """Return the ``Context`` for a channel's AMQP methods: its vhost, user, connection and last queue."""
         connection = channel.connection
         connection_id = self._connections.get(connection, "")
         return self._new_context(connection.vhost, connection.principal, connection_id, channel.last_queue)

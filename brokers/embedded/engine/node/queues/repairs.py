@@ -128,14 +128,14 @@ class Repairs(Api):
 
     @property
     def data_loss(self) -> dict[str, str]:
-        """See ``rows.Node.data_loss``."""
+        """Descriptions of the data that this node has lost, by Raft group ID (see ``rows.Node.data_loss``)."""
         losses = {str(METADATA_GROUP): _LOST_LOG_END} if self._replication.has_lost_log_end else {}
         return losses | {
             str(group): f"{self._name(group)}: {loss.description}" for group, loss in self._losses.items()
         }
 
     def tick(self) -> None:
-        """Start a round at once if a read has found new damage, and otherwise periodically."""
+        """Start a round of repairs at once if a read has found new damage, and otherwise periodically."""
         is_due = (
             self._log.damage_totals["found"] != self._known_damage_count
             or self._scheduler.now() >= self._next_round_at
@@ -232,7 +232,7 @@ class Repairs(Api):
             self._queues.resume_after_repair(group)
 
     def _is_blocked(self, group: int) -> bool:
-        """Return whether this replica lags behind an entry that its leader has lost.
+        """Return whether this replica still needs a log entry that its leader has lost.
 
         It cannot catch up, so it must be fenced too. Otherwise the queue could not be salvaged.
         """
@@ -367,7 +367,7 @@ class Repairs(Api):
         return needed
 
     def _discard(self, history: list[tuple[Fault, int]]) -> int:
-        """Write tombstones for the entries that a durable snapshot shows to be history. Return their number."""
+        """Replace lost entries with tombstones if a durable snapshot shows them as settled. Return their number."""
         snapshot_index = self._log.durable_snapshot_index(history[0][0].group)
         faults = [fault for fault, settled_at in history if settled_at <= snapshot_index]
         return self._log.repairer.discard(faults, build_tombstone)

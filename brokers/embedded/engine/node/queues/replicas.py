@@ -190,7 +190,7 @@ class QueueReplica:
         return False
 
     def search(self, low: int, high: int, terms: Sequence[bytes]) -> tuple[Sequence[int], int]:
-        """See ``Log.search``. This default implementation returns every entry as a candidate."""
+        """Find the entries that may contain ``terms`` (see ``Log.search``). By default, all are candidates."""
         end = min(high, low + SEARCH_BATCH_ENTRIES) + 1
         return range(low, end), end
 
@@ -306,7 +306,7 @@ class SearchableLog(LogReader, Protocol):
     """The part of the node's log that a replica uses."""
 
     def search(self, group: int, low: int, high: int, terms: Sequence[bytes]) -> tuple[list[int], int]:
-        """See ``storage.Log.search``."""
+        """Find the log entries that may contain ``terms``. See ``storage.Log.search``."""
 
 
 class Consensus(Protocol):

@@ -60,7 +60,7 @@ def digest(replica: QueueReplica) -> dict[str, Any]:
 
 
 def hash_state(parts: dict[str, Any]) -> str:
-    """Hash the result of ``replicated_state``."""
+    """Return the hash by which replicas are compared. ``parts`` is the result of ``replicated_state``."""
     return sha256(json.dumps(parts).encode()).hexdigest()
 
 
@@ -220,7 +220,7 @@ class Scrub(Api):
             await self._replace(info, node)
 
     async def _hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
-        """Return the state hash at ``index`` of each replica that answers, or None if it is past it."""
+        """Collect the responding replicas' state hashes at log ``index``. None means that one has applied more."""
         followers = [
             follower.node
             for follower in self._replication.multi.status(replica.group).followers

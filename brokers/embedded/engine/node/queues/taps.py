@@ -15,7 +15,7 @@ from brokers.embedded.engine.node.observers import observer
 
 
 class ExchangeTaps:
-    """The samplers of a node's exchange tails. A tap is not a binding, so it never changes a route."""
+    """The message samplers (taps) of a node's live tails on exchanges. They never affect routing."""
 
     def __init__(self) -> None:
         self.by_vhost: dict[str, dict[Sampler, str]] = {}
@@ -36,7 +36,7 @@ class ExchangeTaps:
     def observe(
         self, vhost: VHost, route: bytes, header: bytes, body: bytes, extra_keys: Sequence[str] = ()
     ) -> None:
-        """Offer a message that the broker itself publishes to an exchange, such as a dead letter."""
+        """Let live tails sample a message that the broker publishes to an exchange, such as a dead letter."""
         if vhost.name in self.by_vhost:
             self._offer(vhost, route, header, body, extra_keys)
 

@@ -219,13 +219,13 @@ class RewritingTarget:
         self._target.publish(channel, tag, route, self._header, body, mandatory)
 
     def pin(self) -> tuple[Target, int]:
-        """Return ``pin_target`` for the message with the replaced header."""
+        """Route a transaction's message now, using the replaced header. See ``pin_target``."""
         target, size = pin_target(self._target, self._header)
         return RewritingTarget(target, self._header), size + len(self._header)
 
 
 def pin_target(target: Target, header: bytes) -> tuple[Target, int]:
-    """Complete the routing of one message. See ``port.Router.pin``."""
+    """Route a transaction's message now. Return the fixed target and its bytes of memory (``port.Router.pin``)."""
     if isinstance(target, RewritingTarget):
         return target.pin()
     if isinstance(target, ComputedTarget):

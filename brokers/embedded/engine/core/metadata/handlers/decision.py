@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The caller of a method. A ``user`` of None is an operator, who has all permissions.
+    """The client on whose behalf an AMQP method runs. A ``user`` of None is an operator, with all permissions.
 
     ``new_name(prefix)`` generates a unique name for a server-named queue. ``live_nodes()`` returns the nodes
     that can host replicas, including this one. ``last_queue`` is the queue last declared on the channel, if
@@ -38,7 +38,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class QueueRequest:
-    """Send a request to the queue's leader, then continue with ``then(messages, consumers)``.
+    """A decision to send a request to the queue's leader, and then continue with ``then(messages, consumers)``.
 
     ``count`` returns the counts, ``purge`` drops the ready messages, and ``close`` stops accepting messages
     before a deletion, subject to ``if_unused`` and ``if_empty``. ``messages`` is the number of ready or
@@ -58,7 +58,7 @@ class QueueRequest:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """Commit ``command`` to the metadata group, then continue with ``then(result)``."""
+    """A decision to commit ``command`` to the metadata group, and then continue with ``then(result)``."""
 
     command: Command
     then: Callable[[Result], Decision]
@@ -69,7 +69,7 @@ Decision = Method | AmqpError | QueueRequest | Commit | None
 
 
 def reply_after_commit(reply: Method | None) -> Callable[[Result], Decision]:
-    """Return a continuation that yields the commit's error if it was rejected, or else ``reply``."""
+    """Build a ``Commit.then`` callback that returns ``reply``, or the error if the command was rejected."""
 
     def then(result: Result) -> Decision:
         return result.error if result.error is not None else reply
