@@ -60,7 +60,7 @@ class _SuppressionAdmin(ReadOnlyAdmin):
 
 @admin.register(Silence)
 class SilenceAdmin(_SuppressionAdmin):
-    """Silences."""
+    """The Django admin page for alert silences."""
 
 
 @admin.register(MaintenanceWindow)

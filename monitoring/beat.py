@@ -28,7 +28,7 @@ LEASE_DURATION: Final = timedelta(seconds=15)
 
 
 class Entry(ModelEntry):
-    """A periodic task. A last run time in the future is treated as the current time."""
+    """A Celery beat entry that tolerates a clock set back: a last run time in the future counts as now."""
 
     last_run_at: datetime
 

@@ -20,7 +20,7 @@ STALL_TIMEOUT_S: Final = 10.0
 
 
 class HeartbeatStep(bootsteps.StartStopStep):
-    """A consumer bootstep that starts on connection and stops when the connection is lost.
+    """A Celery bootstep that records the worker's heartbeat while it is connected to the broker.
 
     The main loop only records a timestamp. A separate thread does the database write, which can block.
     """

@@ -247,7 +247,7 @@ class AlertWriter:
         )
 
     def _record_firings(self) -> None:
-        """Record changes for alerts that just fired, or whose notification is no longer suppressed."""
+        """Record an ``AlertChange`` for each alert that just fired or is no longer suppressed."""
         suppressions: list[Suppression] = [
             *Silence.objects.filter(ends__gt=self._now),
             *MaintenanceWindow.objects.filter(Q(weekly=True) | Q(ends__gt=self._now)),

@@ -19,7 +19,10 @@ def _all_queues(state: State) -> list[Queue]:
 
 
 def _queue_count(name: str, help: str, has_problem: Callable[[Queue, State], bool | None]) -> ClusterMetric:
-    """Return the number of queues with a problem. A 0 is omitted if the answer is unknown for any queue."""
+    """Define a metric that counts the queues for which ``has_problem`` is true.
+
+    A count of 0 is not exported if ``has_problem`` returns None (unknown) for any queue.
+    """
 
     def count(state: State) -> int | None:
         verdicts = [has_problem(queue, state) for queue in _all_queues(state)]
@@ -29,7 +32,7 @@ def _queue_count(name: str, help: str, has_problem: Callable[[Queue, State], boo
 
 
 def _max_age(state: State) -> float | None:
-    """Return the age of the oldest message. A 0 is omitted if the age is unknown for any queue."""
+    """Return the age in seconds of the cluster's oldest message. Return None, not 0, if any age is unknown."""
     ages = [
         oldest_age(queue)
         for queue in _all_queues(state)

@@ -46,7 +46,7 @@ NO_NODE: Final = ""
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Selects the objects that are exported individually."""
+    """Selects the queues and other objects that get their own Prometheus series."""
 
     max_count: int = 0
     """The max number of objects of each kind."""
@@ -115,7 +115,7 @@ class ClusterExporter(Exporter):
 
     @cached_property
     def _selected_queues(self) -> Labeled[Queue]:
-        """The first matching queues by name. Cached, so that the omitted queues are reported once."""
+        """The queues to export individually, with their labels. Cached, so omitted queues are reported once."""
         vhosts, matches = self._selection.vhosts, matcher(self._selection.queue_pattern)
         matching = [
             queue
@@ -165,7 +165,7 @@ class ClusterExporter(Exporter):
         return [] if any(listing.silent for listing in listings) else listings
 
     def _read(self, kind: str, list_objects: Callable[[], list[Listing[T]]]) -> list[T]:
-        """Return the rows of the listings, or none if the request fails, so that the scrape still succeeds."""
+        """Fetch the objects to export. A cluster error gives an empty list, so that the scrape still succeeds."""
         try:
             listings = list_objects()
         except ClusterError as error:

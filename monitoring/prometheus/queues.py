@@ -30,7 +30,7 @@ def _counter_reader(name: str) -> Callable[[Queue], float | None]:
 
 
 def _traffic_control_reader(name: str) -> Callable[[Queue], float | None]:
-    """Return a reader that exports no series for queues without traffic control."""
+    """Return a function that reads the metric ``name`` of a queue, or None if it has no traffic control."""
     return lambda queue: None if queue.gate is None else live.traffic_control_values(queue).get(name)
 
 

@@ -27,10 +27,10 @@ _COMPRESSION_LEVEL: Final = 6
 
 @dataclass(slots=True)
 class Grid:
-    """One subject's values at the Unix times ``start``, ``start + step`` and so on. NaN is unknown.
+    """A decoded block of metrics history for one subject, such as a queue.
 
-    ``worst`` holds the maximum or minimum per step for the metrics in ``means``. If a metric has no entry
-    there, each mean is a single sample.
+    Values are at the Unix times ``start``, ``start + step`` and so on. NaN is unknown. ``worst`` holds the maximum
+    or minimum per step for the metrics in ``means``. If a metric has no entry there, each mean is a single sample.
     """
 
     start: int

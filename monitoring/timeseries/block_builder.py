@@ -20,7 +20,10 @@ AGE_TOLERANCE: Final = 0.2
 
 
 def to_stored(values: Mapping[str, float], at: float, before: Mapping[str, float]) -> dict[str, float]:
-    """Convert the age metrics in ``values`` to start timestamps, reusing those in ``before`` if they are close."""
+    """Prepare ``values`` for storage by converting ages, which change every second, to start timestamps.
+
+    A timestamp in ``before`` is reused if it is close to the new one.
+    """
     stored = dict(values)
     for name in AGE_METRICS:
         age = stored.get(name)

@@ -79,7 +79,7 @@ class Buckets:
             at = until
 
     def add_constant(self, value: float, at: float, low: int, high: int) -> None:
-        """Repeat ``value``, sampled at ``at``, from time ``low`` to ``high``. An age metric keeps increasing."""
+        """Fill the buckets from time ``low`` to ``high`` with ``value``. An age keeps growing from time ``at``."""
         low, high = max(low, self.start), min(high, self.end)
         if math.isnan(value) or low >= high:
             return

@@ -107,7 +107,7 @@ def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -
 
 
 def traffic_control_values(queue: Queue) -> Values:
-    """Return the metrics of the restrictions on a queue's deliveries."""
+    """Return the metrics of a queue's delivery pause, circuit breaker and rate limit."""
     metrics = {"paused": float(queue.is_paused)}
     if (gate := queue.gate) is None:
         return metrics

@@ -60,7 +60,7 @@ ViewKey = tuple[int, str, Locale, Scope, Scope]
 
 @dataclass(eq=False, slots=True)
 class View:
-    """A page with subscribers, in one language and time zone."""
+    """A live page in one language and time zone, which is rendered once for all of its WebSocket subscribers."""
 
     key: ViewKey
     renderer: Renderer
@@ -71,7 +71,7 @@ class View:
 
     @property
     def has_only_time_changed(self) -> bool:
-        """True if the only pending change is a new sample, and no subscriber needs the full page."""
+        """True if only the periodic metrics sample requires a render, and no subscriber needs the full page."""
         if not self.pending.tick or any(subscription.needs_resync for subscription in self.subscriptions):
             return False
         return not self.renderer.page.is_affected_by(replace(self.pending, tick=False))

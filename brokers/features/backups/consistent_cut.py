@@ -147,7 +147,7 @@ def _retry(
 def _open_queues(
     source_map: SourceMap, content: Content, pending: set[SourceKey], attempts: Counter[tuple[SourceKey, str]]
 ) -> dict[SourceKey, tuple[str, OpenedQueue] | None]:
-    """List and retain the unsettled messages of each queue, preferably on a follower.
+    """Ask a replica of each queue, preferably a follower, to list its unsettled messages and retain them.
 
     The queues are spread over the nodes, and a retry uses another replica.
     """

@@ -97,7 +97,10 @@ class SavedQueue:
 
 
 def position_at(moments: TimeIndex, second: int) -> int:
-    """Return the last indexed message position at or before the Unix time ``second``, or the oldest one."""
+    """Look up the last message position at or before the Unix time ``second`` in the time index ``moments``.
+
+    Returns the oldest position if all entries are later.
+    """
     return max((position for timestamp, position in moments if timestamp <= second), default=moments[0][1])
 
 

@@ -48,7 +48,7 @@ class RestoreCursor:
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """A committed batch. ``after`` is the cursor to resume from."""
+    """The counts of one committed batch of restored messages. ``after`` is the cursor to resume from."""
 
     target: RestoreTarget
     after: RestoreCursor

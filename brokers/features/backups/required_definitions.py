@@ -24,13 +24,13 @@ def saved_arguments(saved: Definitions, queues: Iterable[SavedQueue]) -> dict[Qu
 
 
 def queue_from_definition(row: Row) -> Queue:
-    """Return an empty queue with the key, the type and the arguments of a definition."""
+    """Build a ``Queue`` record, without messages, from a queue's entry in exported definitions."""
     arguments = row.get("arguments") or {}
     return Queue(row["vhost"], row["name"], type=arguments.get("x-queue-type", "quorum"), arguments=arguments)
 
 
 def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Renaming) -> list[Item]:
-    """Return the items without which the messages of ``queues`` cannot be restored, under their new names."""
+    """Return the definitions, already renamed, that must exist before ``queues`` can receive their messages."""
     vhosts = {row["name"]: row for row in saved.get("vhosts", ())}
     items = [
         Item("vhosts", vhosts.get(name, {"name": name})) for name in sorted({queue.vhost for queue in queues})
@@ -57,7 +57,7 @@ def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Ren
 
 
 def dependencies(items: Sequence[Item], queues: set[Item]) -> list[Item]:
-    """Return the ``items`` that make ``queues`` work as they did.
+    """Return the definitions in ``items`` that restored ``queues`` need in order to work as before.
 
     These are the queues' bindings, the exchanges that they are bound to or dead-letter to, and the policies in
     effect for them.

@@ -449,7 +449,7 @@ def _find_death_cause(
 
 
 class OtherDeadLetterQueues:
-    """Counts the redriven messages that arrive in other dead-letter queues."""
+    """Counts the redriven messages that are dead-lettered again into queues other than the redrive's source."""
 
     def __init__(self, dead_letters: DeadLetters, vhost: str, run: str, cursor: Mapping[str, Any]) -> None:
         self._dead_letters = dead_letters
@@ -546,7 +546,7 @@ class RedriveCounts:
         return self.done + sum(self.kept.values())
 
     def remaining(self, params: SelectionParameters) -> int:
-        """Return how many more messages the ``oldest`` limit allows, or a full batch if there is no limit."""
+        """Return how many more messages to process under ``params.oldest``, or a full batch if it is unset."""
         oldest = params.oldest
         return MAX_BATCH_MESSAGES if oldest is None else max(0, oldest - self.handled)
 
@@ -637,7 +637,10 @@ def message_selection(params: SelectionParameters) -> MessageSelector:
 
 
 def _next_batch(done: int, limit: int | None) -> tuple[int, bool]:
-    """Return the max size of the next batch, and whether to wait for new dead letters after it."""
+    """Return the max size of the next redrive batch, and whether to wait for new dead letters after it.
+
+    With a ``limit`` on messages that are dead-lettered again, batches start small and then grow.
+    """
     if limit is None:
         return MAX_BATCH_MESSAGES, False
     first = max(MIN_RAMP_UP_MESSAGES, limit + 1)

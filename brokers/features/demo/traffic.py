@@ -77,6 +77,6 @@ def _serve(demo: Demo, stop: threading.Event) -> None:
 
 
 def _first_unused_order(demo: Demo) -> int:
-    """Return an order number that no earlier process can have reached since the demo started."""
+    """Return the first order number to publish, above any that an earlier process of this demo can have used."""
     elapsed_s = (timezone.now() - demo.started).total_seconds() if demo.started else 0.0
     return shop.SEEDED_ORDERS.stop + int(max(0.0, elapsed_s) * shop.MAX_ORDERS_PER_S)

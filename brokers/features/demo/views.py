@@ -42,7 +42,7 @@ class DeployBadReleaseView(OperationView):
 
 @dataclass(frozen=True, slots=True)
 class DemoGuide:
-    """The context of ``demo/_guide.html``. Each operation is the latest result of one step, or None."""
+    """The user's progress through the demo guide: the latest operation of each step, or None if it has not run."""
 
     is_started: bool
     backup_name: str

@@ -197,7 +197,10 @@ def _node_prefix(completed: int, nodes: list[str]) -> str:
 def _uninterruptible_steps(
     stage: stages.StageSteps[dict[str, Any]], step: Callable[[StageProgress], Step]
 ) -> Generator[Step, None, dict[str, Any]]:
-    """Yield the progress of one node's test. Errors after the fault are final, as a retry would repeat it."""
+    """Run the drill on one node, yielding its progress as operation steps, and return its measurements.
+
+    Errors after the fault was injected are final, because a retry would inject it again.
+    """
     is_injected = False
     try:
         while True:

@@ -266,7 +266,7 @@ ReplicaSet = frozenset[tuple[QueueKey, str]]
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """A fault on one node. It includes the PID, so that another worker can roll it back from the cursor."""
+    """A fault that a drill injects on a node. The PID is saved so that another worker can undo the fault."""
 
     node: str
     pid: int | None
@@ -278,7 +278,7 @@ class InjectedFault:
 
 @dataclass(frozen=True, slots=True)
 class StageProgress:
-    """The progress of one node's test. If the worker dies after saving it, ``fault`` must be rolled back."""
+    """A drill's progress on one node. If the worker dies after saving it, ``fault`` must be rolled back."""
 
     step: int
     note: str

@@ -46,7 +46,7 @@ class SessionSlots:
         self._by_user: Counter[int | None] = Counter()
 
     def acquire(self, user_id: int | None) -> str:
-        """Take a slot and return "", or return the reason why there is none."""
+        """Reserve a live tail session for the user. Return "", or an error message if a limit is reached."""
         with self._lock:
             for running, limit in (
                 (self._by_user[user_id], MAX_SESSIONS_PER_USER),
@@ -81,7 +81,7 @@ class TailStatus:
     """True if messages may have passed without being counted."""
 
     def after(self, batch: TailBatch, warnings: Sequence[str]) -> TailStatus:
-        """Return the status after a successful read."""
+        """Return a new status with the counts of the successfully read ``batch`` added."""
         return TailStatus(
             is_running=True,
             seen=self.seen + batch.seen,

@@ -69,7 +69,7 @@ def describe_transfers(
     new_policies: Sequence[Policy] = (),
     new_exchanges: Iterable[str] = (),
 ) -> dict[str, Transfer]:
-    """Return the transfer for each pair of source and destination, by queue name.
+    """Return a ``Transfer`` to check for message loss for each (source, destination) pair, by queue name.
 
     ``new_policies`` and ``new_exchanges`` are those that the move has yet to create at the destination.
     """
@@ -241,7 +241,7 @@ class MoveRun:
     def _check_risks(
         self, pairs: Sequence[tuple[Queue, Queue]], started: frozenset[str]
     ) -> dict[str, Transfer]:
-        """Fail the queues that have a risk that was not accepted, and return the transfers."""
+        """Stop moving the queues with a risk that the user did not accept. Return each queue's ``Transfer``."""
         pairs = [
             (
                 _with_minimum_counts(source, has_shovel=self._shovels[source.name].name in started),
@@ -319,7 +319,7 @@ class MoveRun:
 
 
 def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
-    """Return ``queue`` with its minimum possible counts, so that an unknown size does not stop the move."""
+    """Return ``queue`` with lower bounds for uncertain counts, so that an unknown size does not stop the move."""
     # A running shovel's unacknowledged messages may be in the destination already.
     if has_shovel and queue.messages != queue.ready:
         return replace(queue, messages=queue.ready or 0, bytes=0)

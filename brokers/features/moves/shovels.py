@@ -263,7 +263,10 @@ class MoveProgress:
         self._remaining, self._is_used = 0, False
 
     def observe(self, *, left: int, consumers: int, activity: int, has_shovels: bool) -> None:
-        """Record a poll. ``activity`` is any number that changes when messages pass through the source queues."""
+        """Update ``should_stop_shovels`` and ``is_finished`` from one poll of the source queues.
+
+        ``activity`` is any number that changes when messages pass through them.
+        """
         now = time.time()
         self._is_used = bool(left or consumers or activity != self._activity)
         self._remaining, self._activity, self._max_backlog = left, activity, max(self._max_backlog, left)

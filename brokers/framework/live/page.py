@@ -38,7 +38,7 @@ Context = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A partial that is replaced as a whole. Its root element must have a unique ID.
+    """A partial template that a live update replaces as a whole. Its root element must have a unique ID.
 
     ``depends_on`` is all the data that its template shows; rendering is skipped while it is unchanged. If it
     is None, the partial is always rendered and the HTML is compared. Output of tags that read the database,
@@ -79,7 +79,7 @@ class AppendOnlyList:
 
 
 class Page:
-    """A page of one cluster at one URL."""
+    """Base class of live pages, which show one cluster and are updated over a WebSocket."""
 
     template: ClassVar[str]
     section: ClassVar[str]
@@ -125,7 +125,7 @@ class Page:
         return None
 
     def audit_subscription(self) -> None:
-        """Record a user's WebSocket subscription, if it discloses more than the page's first response."""
+        """Audit a user's WebSocket subscription. Override this if live updates disclose more than the page load."""
 
     def on_subscribed(self, refresh: Callable[[], None], locale: Locale) -> None:
         """Start background work for the first subscriber. ``refresh`` renders the page again. Must not block."""
@@ -162,7 +162,7 @@ class Page:
         return map(Part, self.partials)
 
     def appended(self, context: Context) -> AppendOnlyList | None:
-        """Return the page's growing list, if it has one."""
+        """Return the list to which live updates append items, such as the messages of a live tail, or None."""
         return None
 
     def is_affected_by(self, delta: Delta) -> bool:
@@ -216,7 +216,7 @@ class Page:
         return Part("layout/_alerts.html", depends_on=self.feed_version)
 
     def query_cluster(self, query_key: Hashable, fetch: Callable[[], Any]) -> dict[str, Any]:
-        """Run or look up the query ``fetch``, which ``query_key`` identifies within the cluster.
+        """Call ``fetch`` through the query cache. ``query_key`` is its cache key within the cluster.
 
         Return template context: ``query_result`` (the value), ``error_message`` and ``is_loaded`` (whether
         there is a result yet).

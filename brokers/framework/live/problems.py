@@ -77,7 +77,7 @@ def has_data_loss(state: State, queue: Queue) -> bool:
 
 
 def damage_problems(state: State) -> Iterator[Problem]:
-    """Yield the losses and the damaged disks of all nodes."""
+    """Yield a problem for each data loss that a node reports, and for each other node with damaged records."""
     for node in state.nodes.copy().values():
         for description in list(node.data_loss.values())[:MAX_NAMES]:
             text = _("Data loss on {node}: {description}")

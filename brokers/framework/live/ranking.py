@@ -36,7 +36,7 @@ Entry = tuple[Any, tuple[str, str, str], QueueKey]
 
 @dataclass(frozen=True, slots=True)
 class Sort:
-    """A sort order. ``name`` is the cache key for ``key``. Ties are broken by queue name."""
+    """A sort order for queue lists: by the function ``key``, then by queue name. It is cached under ``name``."""
 
     name: str
     key: Callable[[Queue], Any]
@@ -55,7 +55,7 @@ class QueueFilter:
 
 
 class QueueIndex:
-    """The sort orders, filters and counts over the queues of one ``State``. Thread-safe."""
+    """Sorts, filters and counts the queues of one ``State``, and caches the results. Thread-safe."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -118,7 +118,7 @@ def _cache_put(cache: OrderedDict[K, T], name: K, value: T) -> None:
 def _page_keys(
     order: _Order, members: Mapping[QueueKey, Queue], descending: bool, start: int, limit: int
 ) -> Sequence[QueueKey]:
-    """Return one page of the keys of ``members``, in sort order."""
+    """Return the queue keys on one page of a list, given its sort ``order`` and the matching ``members``."""
     if len(members) * SPARSE_FILTER_RATIO < len(order.entries):
         return [entry[2] for entry in order.sorted(members, descending)[start : start + limit]]
     return list(islice((key for key in order.keys(descending) if key in members), start, start + limit))

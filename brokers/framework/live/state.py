@@ -250,7 +250,7 @@ class State:
         )
 
     def _apply_internal(self, change: ClusterUpdate) -> frozenset[QueueKey]:
-        """Apply ``change`` to ``internal_queues``. Return the keys of those that changed or were removed."""
+        """Apply ``change`` to the console's own queues. Return the keys of the changed and removed ones."""
         changed = {queue.key: queue for queue in change.queues if queue.is_internal}
         removed = {key for key in change.removed_queues if key[0] == CONSOLE_VHOST}
         queues = {} if change.full else self.internal_queues.copy()

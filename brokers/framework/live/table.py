@@ -97,7 +97,7 @@ class Table(Generic[Row]):
     """A table's column definitions. The user's choices are in the page's parameters, not here."""
 
     def __init__(self, columns: Sequence[Column[Row]], sort: str) -> None:
-        """``sort`` is the default order: a column name, prefixed with "-" for descending."""
+        """Define a table whose default order is ``sort``: a column name, prefixed with "-" for descending."""
         self.columns = {column.name: column for column in columns}
         self.sort = sort
         self._first_column = next(iter(self.columns))

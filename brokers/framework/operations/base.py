@@ -181,11 +181,11 @@ class OperationType(ABC, Generic[P]):
         return self.irreversible
 
     def queues(self, params: P) -> Sequence[QueueKey]:
-        """Return the queues that replace the placeholder ``SELECTED_QUEUES`` in the permission checks."""
+        """Return the queues that the operation acts on. Permission checks use them for ``SELECTED_QUEUES``."""
         return ()
 
     def extra_access(self, row: models.Cluster, params: P) -> Iterator[Access]:
-        """Yield the resources that these parameters add to ``access``, such as the destinations of messages."""
+        """Yield the permissions that ``params`` require beyond ``access``, such as for destination queues."""
         return iter(())
 
     @final
@@ -327,11 +327,11 @@ class BackgroundOperation(OperationType[P]):
         """
 
     def halt(self, cluster: Cluster, job: Job[P]) -> None:
-        """Stop remote work that outlives the worker: after a crash, a timeout or with ``runs_on_cluster``.
+        """Stop work that continues on the cluster without the worker.
 
-        Called before such an operation is paused, canceled or failed. Raises ``ClusterError`` if the work is
-        unreachable and will not stop on its own. The call is then retried for a while, and the error is
-        reported with the failure.
+        Such work remains after a crash or a timeout, or if ``runs_on_cluster`` is set. Called before such an
+        operation is paused, canceled or failed. Raises ``ClusterError`` if the work is unreachable and will not
+        stop on its own. The call is then retried for a while, and the error is reported with the failure.
         """
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:

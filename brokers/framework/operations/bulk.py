@@ -81,7 +81,10 @@ class QueuesParameters(Parameters):
     name: Internal[str | None] = Field(default=None, description="Queue name, if there is only one queue.")
 
     def with_queues(self, keys: Sequence[QueueKey]) -> Self:
-        """Return a copy for ``keys``. A single queue is also stored by name, for the queue page."""
+        """Return a copy that selects the queues ``keys``.
+
+        A single queue is also stored as ``vhost`` and ``name``, so that the queue's page can list the operation.
+        """
         single = {"vhost": keys[0][0], "name": keys[0][1]} if len(keys) == 1 else {}
         return self.replace(queues=[list(key) for key in keys], **single)
 

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def adapter_for(operation: Operation) -> Cluster:
-    """Return the adapter with which ``operation`` runs."""
+    """Return the cluster adapter for ``operation``. With ``is_confined``, it writes only to authorized queues."""
     cluster = operation.cluster.adapter()
     if not operation.params.get("is_confined"):
         return cluster
@@ -45,7 +45,7 @@ def adapter_for(operation: Operation) -> Cluster:
 
 
 def _override(adapter: T, **methods: Callable[..., object]) -> T:
-    """Return a proxy for ``adapter``. Each of ``methods`` is called with ``adapter`` as its first argument."""
+    """Return a proxy for ``adapter`` with ``methods`` replaced. Each receives ``adapter`` as its first argument."""
 
     class Proxy:
         def __getattr__(self, name: str) -> object:
@@ -56,7 +56,7 @@ def _override(adapter: T, **methods: Callable[..., object]) -> T:
 
 @dataclass(frozen=True, slots=True)
 class _ConfinedWriter:
-    """The adapters' methods that write messages, limited to ``queues``. They raise ``RequestRejected``."""
+    """Wraps the adapter methods that write messages. A write outside ``queues`` raises ``RequestRejected``."""
 
     queues: frozenset[QueueKey]
 

@@ -32,7 +32,7 @@ POLL_INTERVAL_S: Final = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """Messages that an operation puts into one queue."""
+    """Describes the messages that an operation puts into one queue, as input for the message loss checks."""
 
     destination: Queue
     """The queue with its current counts. A queue that does not exist yet has none."""

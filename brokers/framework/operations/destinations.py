@@ -71,7 +71,7 @@ class DestinationParameters(TransferParameters, QueueParameters):
 
 
 class Sample:
-    """``total`` selected messages, with a ``summary`` of those that were inspected.
+    """Estimates how ``total`` selected messages divide among queues, from a ``summary`` of the inspected ones.
 
     Messages are grouped by key: their routing key or destination queue. If ``total_bytes`` is not given, it is
     extrapolated from the inspected messages.
@@ -94,7 +94,7 @@ class Sample:
         return self.summary.inspected >= self.total
 
     def volume(self, keys: Collection[str], *, is_exact: bool = True) -> MessageVolume:
-        """Return the messages and bytes for a queue that receives ``keys``, plus all uninspected messages."""
+        """Return the message count and size for a queue that receives ``keys``, plus all uninspected messages."""
         return MessageVolume(
             messages=sum(self.counts[key] for key in keys) + self.uninspected,
             bytes=sum(self.sizes[key] for key in keys) + max(0, self._total_bytes - self.sizes.total()),
@@ -102,7 +102,7 @@ class Sample:
         )
 
     def with_key(self, key: str) -> Sample:
-        """Return the whole selection as if it were inspected and every message had ``key``."""
+        """Return a copy in which all messages, inspected or not, have the routing key or destination ``key``."""
         volume, merged = self.volume(self.counts), MessageSummary()
         merged.counts[key], merged.sizes[key] = volume["messages"], volume["bytes"]
         return Sample(self.total, merged, volume["bytes"])
@@ -193,7 +193,10 @@ def _bindings_from(topology: Topology, vhost: str, exchange: str) -> list[Bindin
 def destination_params(
     volumes: Mapping[str, MessageVolume], sample: Sample, origins: Iterable[str]
 ) -> dict[str, Any]:
-    """Return the parameters that ``Destinations`` reads. ``origins`` are destinations that held the messages."""
+    """Return the operation parameters in which a plan stores its predicted destinations for ``Destinations``.
+
+    ``origins`` are the queues that held the messages before.
+    """
     return {
         "destinations": dict(volumes),
         "returns_to": sorted(volumes.keys() & set(origins)),
@@ -213,7 +216,7 @@ class Destinations:
         self._baselines: dict[str, Baseline] = {}
 
     def start(self, job: Job) -> None:
-        """Count the destinations before the first message is sent, or resume with the counts in the cursor."""
+        """Record each destination's message count before sending starts. A resumed job reuses the saved counts."""
         if "baselines" in job.cursor:
             self._baselines = dict(job.cursor["baselines"])
             return
@@ -253,10 +256,10 @@ class Destinations:
         return transfers
 
     def recheck(self, count_handled: Callable[[], int]) -> None:
-        """Raise ``PreconditionFailed`` if a new risk was not accepted. Checks at most once per interval.
+        """Check the destinations for risks again during the run, at most once per interval.
 
-        ``count_handled`` is called after the destinations are read, so that no message counts both as present
-        and as still to come.
+        Raises ``PreconditionFailed`` for a risk that the user did not accept. ``count_handled`` is called after the
+        destinations are read, so that no message counts both as present and as still to come.
         """
         started = time.monotonic()
         if started < self._next_check:
@@ -300,7 +303,7 @@ class Destinations:
 
 
 def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
-    """Return the minimum that remains of ``transfer`` after ``handled`` messages were sent to any destination."""
+    """Return a lower bound for the unsent part of ``transfer``, after ``handled`` messages went to any queue."""
     total, queue = transfer.messages or 0, transfer.destination
     messages = max(0, total - handled)
     # Counts are unknown during a leader election, and sizes while messages arrive. Neither is a reason to stop.

@@ -178,7 +178,7 @@ class Parameters(BaseModel):
 
     @property
     def is_search(self) -> bool:
-        """True if messages are selected by content, so that even the number of matches reveals it."""
+        """True if messages are selected by content. Even the number of matches then discloses message content."""
         return False
 
 

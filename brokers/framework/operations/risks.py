@@ -37,7 +37,7 @@ def types_of(risks: Iterable[Risk]) -> list[RiskType]:
 
 
 def risks_of_alterations(counts: Mapping[Alteration, int]) -> tuple[Risk, ...]:
-    """Return a risk for each alteration that affects any message."""
+    """Return a ``Risk`` for each way in which messages would be altered. ``counts`` has the messages affected."""
     return tuple(
         Risk("alteration", describe_alteration(alteration, count))
         for alteration, count in counts.items()

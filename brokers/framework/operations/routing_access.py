@@ -20,7 +20,10 @@ FORWARDING_SETTINGS: Final = frozenset(
 
 
 def has_routing_headers(properties: Mapping[str, Any]) -> bool:
-    """Return whether user-supplied message ``properties`` can direct the message to any queue, now or later."""
+    """Return whether message ``properties`` may contain a header that affects routing (``ROUTING_HEADERS``).
+
+    Such a header lets a user direct the message to any queue, now or later.
+    """
     headers = properties.get("headers") or {}
     # RabbitMQ's management API also accepts headers as a list, which this function does not interpret.
     return not isinstance(headers, Mapping) or not ROUTING_HEADERS.isdisjoint(headers)

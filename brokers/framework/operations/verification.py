@@ -24,7 +24,7 @@ MAX_PROBLEMS_IN_SUMMARY: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The final values of the fields of ``Operation`` with the same names."""
+    """The final state and result of a verified run, to be saved in the ``Operation`` fields of the same names."""
 
     state: Operation.State
     result: dict[str, Any]

@@ -374,7 +374,7 @@ class _Attempt:
 
     @property
     def _cleared_instructions(self) -> dict[str, str]:
-        """The field values that remove the instructions for the user when the operation is paused or ends."""
+        """Return the field update that clears any instructions shown to the user when the run pauses or ends."""
         return {"step": ""} if self._kind.has_instructions else {}
 
     def _report_end(self, state: Operation.State) -> None:

@@ -17,7 +17,10 @@ from brokers.models import Cluster
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A page or dialog. ``url_name`` takes the cluster, then the queue, exchange or node, then ``args``."""
+    """A page or dialog that the console's search offers as a result, such as purging a queue.
+
+    The URL arguments of ``url_name`` are the cluster, then the queue, exchange or node, then ``args``.
+    """
 
     url_name: str
     title: str | Promise

@@ -188,7 +188,10 @@ class QueueView(ClusterView):
 def page_requirements(
     permission: str, supports_queue_scope: bool, *, reads_messages: bool = False
 ) -> list[Requirement]:
-    """Return the requirements of a page or API endpoint, or none (which denies it) if ``permission`` is empty."""
+    """Return the permissions needed to open a page or API endpoint.
+
+    The list is empty if ``permission`` is empty, which denies access to all users.
+    """
     resource = SELECTED_QUEUES if supports_queue_scope else CLUSTER
     permissions = (permission, READ) if reads_messages else (permission,)
     return [Requirement(name, resource) for name in permissions] if permission else []
@@ -219,7 +222,7 @@ def can_open(cluster: Cluster, path: str) -> bool:
 
 
 def _resolve_for_url(requirements: Sequence[Requirement], names: Mapping[str, Any]) -> Sequence[Requirement]:
-    """Resolve ``SELECTED_QUEUES`` to the queue in the URL parameters ``names``, if they name one."""
+    """Return the permission ``requirements`` with ``SELECTED_QUEUES`` replaced by the queue in the URL, if any."""
     queue = _queue_from_url(names)
     if queue is None:
         return requirements

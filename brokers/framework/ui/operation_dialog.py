@@ -85,7 +85,7 @@ class OperationView(ClusterView):
         return all(name in form for name in self.submission_inputs)
 
     def get_initial(self) -> Mapping[str, Any]:
-        """Return ``initial``. Override this for values that depend on the request."""
+        """Return the form's initial values. Override this if they depend on the request."""
         return self.initial
 
     @final
@@ -113,7 +113,7 @@ class OperationView(ClusterView):
         return {**self.get_initial(), **submitted, **values}
 
     def parameters(self, form: QueryDict) -> Any:
-        """Return ``params`` and the accepted risks as the operation's model. Raises ``ValueError``."""
+        """Build the operation's parameter model from ``form``, with the accepted risks. Raises ``ValueError``."""
         values = self.params(form)
         if accepted := form.getlist("accept_risks"):
             values["accept_risks"] = [value.partition(":")[0] for value in accepted]

@@ -78,7 +78,7 @@ def inputs_of(
     optional: Collection[str] = (),
     choices: Mapping[str, Collection[Any]] | None = None,
 ) -> list[Input]:
-    """Return the inputs for the fields ``names``.
+    """Return the HTML form inputs for the fields ``names`` of a parameter model.
 
     ``optional`` inputs may be left empty even if the model requires the field. ``choices`` are the options that the
     model does not define.

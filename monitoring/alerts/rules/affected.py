@@ -18,7 +18,10 @@ Affected = dict[str, dict[str, Any]]
 
 
 def track(alert: Alert, rule: Rule, failing: Collection[str], now: float) -> tuple[Affected, bool]:
-    """Return the new value of ``alert.affected``, and whether a newly failing object needs a notification."""
+    """Track which objects covered by one alert, such as shovels, are failing.
+
+    Returns the new value of ``alert.affected``, and whether a newly failing object needs a notification.
+    """
     lifecycles = {name: AlertLifecycle(**fields) for name, fields in alert.affected.items()}
     if failing and not alert.notified and alert.state != Alert.State.ACKNOWLEDGED:
         # The alert's first notification is still to come, and will name all of them.

@@ -104,7 +104,10 @@ def _open_subjects(open_alerts: OpenAlerts) -> Iterator[str]:
 def _finding_for_unmatched(
     rule: Rule, subject: str, subjects: Mapping[str, Values], unavailable_metrics: Collection[str]
 ) -> Finding:
-    """Decide whether the open alert of a subject that no longer matches is clear, unknown or deleted."""
+    """Return the result for a subject that has an open alert but no longer matches the rule.
+
+    The result is one of: the condition has cleared, its state is unknown, or the subject was deleted.
+    """
     values = subjects.get(subject)
     if values is None:
         return Finding(subject, None, False, is_deleted=True)
@@ -158,7 +161,7 @@ def _candidates(rule: Rule, subjects: Mapping[str, Values], open_alerts: OpenAle
 
 
 def _lacks_wait_time(rule: Rule, values: Values) -> bool:
-    """Return True if a growth rule requires a long wait time, but the queue's delivery rate is unknown."""
+    """Return True if a queue growth rule also tests the estimated wait time, and that metric is unknown."""
     return (
         (rule.kind, rule.metric, rule.comparison) == ("rate", "ready", "above")
         and (rule.only_metric, rule.only_comparison) == ("wait", "above")

@@ -27,7 +27,10 @@ MIN_HISTORY_RATIO: Final = 0.9
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """The matches and past firings of a rule. ``history_s`` is the length of the available metrics history."""
+    """The preview of an alert rule: the subjects that it matches, and the alerts that it would have raised.
+
+    ``history_s`` is the length of the available metrics history.
+    """
 
     rule: Rule
     subject_count: int

@@ -114,7 +114,7 @@ class OutageTracker:
         self._observations[node.name] = _NodeObservation(at, node.uptime, node.announced_shutdown)
 
     def _is_recorded(self, at: float, node: Node, previous: _NodeObservation) -> bool:
-        """Return True if a restart belongs to an outage that has just ended.
+        """Return True if a node's detected restart is already recorded, as part of an outage that has just ended.
 
         A node that has reconnected is listed with the uptime of its previous process until it sends a report.
         """

@@ -43,7 +43,7 @@ Values = Mapping[str, float]
 
 @dataclass(slots=True)
 class ClusterSample:
-    """All nodes, and the queues that changed since the previous sample.
+    """The input for one second of metrics: all nodes, and the queues that changed since the previous sample.
 
     If ``is_full`` is True, ``queues`` contains all queues.
     """
@@ -153,7 +153,7 @@ class Sampler:
         self._builders.clear()
 
     def _mark_unreachable(self, at: int) -> None:
-        """Mark recently changing values as unknown, so that they do not repeat during the outage."""
+        """Mark active node and queue metrics as unknown, so that stale values do not fill a cluster outage."""
         if self._is_unreachable:
             return
         self._is_unreachable = True

@@ -49,7 +49,7 @@ MIN_RANGE_S: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class SeriesQuery:
-    """A request for series. ``range`` is empty if the start and end times were given explicitly."""
+    """The subjects, metrics and time range to chart. ``range`` is empty if explicit times were given."""
 
     kind: str
     names: tuple[str, ...]

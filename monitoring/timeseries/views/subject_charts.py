@@ -91,7 +91,7 @@ class _ChartsView(PageView):
 
     @property
     def subject(self) -> str:
-        """The subject name of the series."""
+        """The name of the object whose metrics the page charts."""
         return self.names["node"]
 
 

@@ -81,7 +81,7 @@ def parse_edited_limits(form: QueryDict, names: Collection[str], maximum: int) -
 
 
 def form_values(form: QueryDict, initial: Mapping[str, object]) -> dict[str, Any]:
-    """Return the ``values`` of a dialog's fields and their ``initial`` values, for ``is_edited``."""
+    """Return a dialog's template context: the field ``values``, and the ``initial`` ones to detect edits."""
     # Browsers strip line breaks from the value of a text input.
     displayed = {name: re.sub(r"[\r\n]", "", str(value)) for name, value in initial.items()}
     return {

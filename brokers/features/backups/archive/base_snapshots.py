@@ -53,13 +53,16 @@ class BaseSnapshotJob:
         return self.task is not None and self.task.done()
 
     def record_checksum(self, index: int, checksum: int) -> None:
-        """Record the checksum of the archived log at ``index``, if the snapshot can be at that index."""
+        """Record the archived log's checksum at ``index``, to compare the finished snapshot with it later.
+
+        Indexes at which the snapshot cannot be are ignored.
+        """
         is_next = index == self.archived_index + len(self.archived_checksums)
         if is_next and (self.index is None or index <= self.index):
             self.archived_checksums.append(checksum)
 
     def matches_archived_log(self, index: int) -> bool:
-        """Return whether the snapshot, which is at ``index``, has the same history as the archived log."""
+        """Return whether the snapshot's log checksum at ``index`` matches the archived one, if any was recorded."""
         checksums = self.archived_checksums
         return not checksums or checksums[index - self.archived_index] == self.checksum
 

@@ -34,7 +34,10 @@ REASON_LABELS: Final[Mapping[Reason, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """The times after ``start`` and before ``end`` (None: until now) are not covered for ``queue``."""
+    """A time range to which the archive cannot restore ``queue``.
+
+    It excludes both ``start`` and ``end``. An ``end`` of None means that the gap is still open.
+    """
 
     start: float
     end: float | None
@@ -81,9 +84,9 @@ def retention_start(gaps: Sequence[Gap], moment: float, retention_s: float) -> f
 def advance(
     gaps: Sequence[Gap], previous: float, moment: float, lagging: Mapping[Key, Reason]
 ) -> tuple[Gap, ...]:
-    """Return the gaps after a round at ``moment`` that did not archive the ``lagging`` queues.
+    """Return the archive's unrestorable time ranges (gaps), updated for the archiving round at ``moment``.
 
-    ``previous`` is the time of the round before it.
+    The round did not archive the ``lagging`` queues. ``previous`` is the time of the round before it.
     """
     closed = [gap for gap in gaps if gap.end is not None]
     opened = {gap.queue: gap for gap in gaps if gap.end is None and gap.reason != "damage"}

@@ -30,10 +30,11 @@ class LogReader:
         """The boot IDs of the nodes that responded to the last poll."""
 
     def heads(self, topology: TopologySnapshot, read_indexes: Mapping[int, int]) -> dict[int, LogHead]:
-        """Return the head of each group that has a leader. It includes all entries committed before this call.
+        """Return the end (head) of the log of each Raft group that has a leader.
 
-        ``read_indexes`` maps each group to the last index read; all nodes retain the later entries. Nodes
-        that do not respond are skipped. Raises ClusterUnavailable if none responds.
+        A head includes all entries committed before this call. ``read_indexes`` maps each group to the last index
+        read; all nodes retain the later entries. Nodes that do not respond are skipped. Raises ClusterUnavailable
+        if none responds.
         """
         nodes = topology.nodes
         responses: list[LogHeads] = []

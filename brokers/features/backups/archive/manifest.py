@@ -70,9 +70,10 @@ class BaseSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class ArchivedLogStart:
-    """Marks that a queue's log is archived from the entry after ``end``, up to which it has ``checksum``.
+    """The manifest record that starts the archiving of a queue's Raft log.
 
-    If ``delayed`` is set, the log holds the pending messages of the delayed exchange ``name``.
+    Archiving begins after log index ``end``, where the log has ``checksum``. If ``delayed`` is set, the log holds
+    the pending messages of the delayed exchange ``name``.
     """
 
     group: int
@@ -115,11 +116,12 @@ class Round:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveHead:
-    """The end of an archive: round ``round`` of ``segment``. Later rounds up to ``moment`` found no changes.
+    """The content of an archive's head file, which records how far the archive extends.
 
-    ``first`` is the first retained segment. ``earliest`` is the earliest restorable time (None if there is none
-    yet), and ``pivot`` the first segment with restorable times. ``behind`` is the number of queues that lag
-    ``moment``. ``timeline`` counts the histories that the archive has seen.
+    The last archiving round is ``round`` of ``segment``. Later rounds up to ``moment`` found no changes. ``first``
+    is the first retained segment. ``earliest`` is the earliest restorable time (None if there is none yet), and
+    ``pivot`` the first segment with restorable times. ``behind`` is the number of queues that lag ``moment``.
+    ``timeline`` counts the histories that the archive has seen.
     """
 
     archive: str

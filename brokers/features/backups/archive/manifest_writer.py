@@ -146,7 +146,10 @@ class ManifestWriter:
         self.update_head(replace(self.head, gaps=tuple(dict.fromkeys((*self.head.gaps, *gaps)))))
 
     def restart(self, groups: Collection[int], damaged_since: float) -> None:
-        """Start a segment that depends neither on the stored data of ``groups`` nor on the stored definitions."""
+        """Recover from damaged files by archiving the Raft ``groups`` and the definitions again from scratch.
+
+        Records the gaps, and starts a manifest segment that depends on none of their stored data.
+        """
         gaps = [Gap(damaged_since, None, "damage")]
         gaps += [
             Gap(self.head.moment, None, "restart", self.archived_logs.queues.pop(group).key)
@@ -157,7 +160,7 @@ class ManifestWriter:
         self.start_segment(self.segment.cluster_id)
 
     def start_segment(self, cluster_id: str) -> None:
-        """Close the current segment. The next one has the rounds of the cluster ``cluster_id``."""
+        """Start a new manifest segment for the next archiving rounds of the cluster ``cluster_id``."""
         self.head = replace(self.head, segment=self.segment.number + 1)
         cluster = cluster_id, self.segment.cluster_name
         self.segment = _new_segment(self._store, self._keys, cluster, self.head, self.archived_logs)

@@ -71,7 +71,7 @@ class RecoveredQueue:
         base: BaseSnapshotReader | None,
         frames: FrameList,
     ) -> None:
-        """``start`` is the first message position that is not in the base snapshot."""
+        """Read messages before queue position ``start`` from the ``base`` snapshot, and the rest from the log."""
         self._read_frame = entries
         self._state = state
         self._start = start
@@ -85,11 +85,11 @@ class RecoveredQueue:
 
     @property
     def bytes(self) -> int:
-        """The total size of their bodies."""
+        """The total body size of the unsettled messages."""
         return self._state.bytes
 
     def pause(self, arguments: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Return an operator's pause as in exported definitions, given the queue's ``arguments``."""
+        """Return the ``pause_queue`` parameters that restore the paused or resumed state, or None if not needed."""
         return export_pause(self._state.gate, arguments)
 
     def blocks(self) -> Iterator[MessageBlock]:

@@ -270,7 +270,7 @@ class ArchiveReader:
         return best, next(round_ for round_ in reversed(best.rounds) if round_.moment <= timestamp)
 
     def _is_continued(self, segment: ArchiveSegment) -> bool:
-        """Return whether the round after the last one of ``segment``, if any, is intact."""
+        """Return whether ``segment`` ends the archive, or the next readable segment continues its hash chain."""
         if segment.head.round >= self.head.round:
             return True
         segments = map(self._read_segment, range(segment.number + 1, self.head.segment + 1))

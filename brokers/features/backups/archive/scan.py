@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Extent:
-    """A byte range of a stored file, which a recovery to ``moment`` or later may need."""
+    """A byte range of an archive file to verify. A recovery to ``moment`` or later may need it."""
 
     path: str
     offset: int
@@ -50,7 +50,7 @@ class _Extent:
 
 @dataclass(slots=True)
 class _Damage:
-    """Damaged files, and the last time that they do not affect."""
+    """The damaged archive files that a scan found. Recovery to times up to ``start`` is not affected."""
 
     start: float
     paths: set[str] = field(default_factory=set)
@@ -58,7 +58,7 @@ class _Damage:
     """The last segment that has lost log entries."""
 
     def affected_groups(self, archived_logs: ArchivedLogs) -> set[int]:
-        """Return the groups whose recovery from the state ``archived_logs`` may need a damaged file."""
+        """Return the Raft groups in ``archived_logs`` whose recovery may need a damaged file."""
         folders = {path.rpartition("/")[0] for path in self.paths}
         return {
             group
@@ -102,7 +102,7 @@ class IntegrityScan:
         self._next_listing_at = self._next_read_at = 0.0
 
     def check(self) -> None:
-        """Continue the scan. Record any damage as a gap, and restart the queues that it affects."""
+        """Scan the next few files. Record any damage as a gap, and archive the affected queues from scratch."""
         deadline = time.monotonic() + TIME_SLICE_S
         while self._next_listing_at <= time.monotonic() < deadline:
             next(self._listing)
@@ -159,7 +159,7 @@ class IntegrityScan:
             yield int(MIN_LISTING_INTERVAL_S * VERIFIED_BYTES_PER_S)
 
     def _extents(self, number: int) -> list[_Extent]:
-        """Return everything that a segment refers to, after verifying the segment itself."""
+        """Verify the manifest segment ``number``, and return the byte ranges of the files that it refers to."""
         head = self._manifest.head
         if number < head.first or not head.round:
             return []

@@ -223,7 +223,10 @@ class Archiver:
         )
 
     def _poll_topology(self, read_indexes: Mapping[int, int]) -> tuple[TopologySnapshot, _Heads]:
-        """Return the definitions and the heads. The definitions are current if the metadata has a head."""
+        """Fetch the cluster's definitions and the end (head) of each Raft group's log.
+
+        The definitions are current if the result includes the head of the metadata group.
+        """
         declared = self._declared or self._logs.topology_snapshot()
         heads = self._reader.heads(declared, read_indexes)
         head = heads.get(METADATA_GROUP)
@@ -253,7 +256,10 @@ class Archiver:
     def _find_restarts(
         self, manifest: ManifestWriter, declared: TopologySnapshot, boots: Mapping[str, str]
     ) -> dict[int, Reason]:
-        """Return the groups that start again in this round. Cancel the snapshots that may have another history."""
+        """Return the Raft groups that must be archived from scratch, with the reason for each.
+
+        Also cancels the base snapshots in progress whose queue's log may have been replaced.
+        """
         restarts, self._restarts = self._restarts, {}
         queues = {queue.group: queue for queue in declared.queues}
         for group, archived_log in manifest.archived_logs.queues.items():
@@ -406,7 +412,10 @@ class Archiver:
     # -- base snapshots
 
     def _collect_snapshots(self, cuts: Mapping[int, int]) -> list[BaseSnapshot]:
-        """Return the completed base snapshots up to which their logs are archived and verified."""
+        """Return the finished base snapshots that are ready for the manifest, and schedule retries of failed ones.
+
+        A snapshot waits until its queue's log is archived and verified up to the snapshot's index.
+        """
         completed = []
         for group, job in list(self._jobs.items()):
             if not job.is_finished or (job.base is not None and job.base.index > cuts.get(group, -1)):

@@ -243,9 +243,10 @@ class BackUp(BackgroundOperation[BackUpParameters]):
 
 
 def owner_of_backup(row: models.Cluster, name: str) -> Resource:
-    """Return the cluster that the backup ``name`` belongs to, relative to ``row``.
+    """Return the resource on which a user of cluster ``row`` needs permission to use the backup ``name``.
 
-    All clusters share one store, so a backup that the console does not list may come from any of them.
+    This is the cluster that the backup belongs to. All clusters share one store, so a backup that the console does
+    not list may come from any of them.
     """
     slug = models.Backup.objects.filter(name=name).values_list("cluster__slug", flat=True).first()
     if slug is None:

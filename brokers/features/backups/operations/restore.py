@@ -77,7 +77,7 @@ class _RestoreScope:
         self._params = params
 
     def definitions(self) -> DefinitionsToRestore:
-        """Compare the definitions with the cluster's current ones."""
+        """Return the definitions that the restore must create, compared with the cluster's current ones."""
         selection = self._params.queues
         is_selective = self.archive.manifest.is_selective if selection is None else bool(selection)
         return DefinitionsToRestore(

@@ -17,7 +17,7 @@ from brokers.features.backups.reader import BackupReader
 def alterations_in_part(
     publisher: ClientPublisher, archive: BackupReader, target: RestoreTarget, part: File
 ) -> Counter[Alteration]:
-    """Count the restored messages of one file by alteration."""
+    """Count the messages of one backup file that republishing would alter, by type of alteration."""
     counts: Counter[Alteration] = Counter()
     for header, messages in Counter(
         iter_content_headers(clip_blocks(archive.read_part(part), *target.position_range))
@@ -31,7 +31,10 @@ def alterations_in_part(
 def inspect_backup(
     publisher: ClientPublisher, archive: BackupReader, targets: Sequence[RestoreTarget]
 ) -> tuple[Counter[Alteration], bool]:
-    """Count alterations for up to ``INSPECTION_TIMEOUT_S``. Also return whether all messages were inspected."""
+    """Count the messages that a restore would alter, and return also whether all messages were inspected.
+
+    The inspection stops after ``INSPECTION_TIMEOUT_S``.
+    """
     counts: Counter[Alteration] = Counter()
     deadline = time.monotonic() + INSPECTION_TIMEOUT_S
     for target in targets:

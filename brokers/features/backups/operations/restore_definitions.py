@@ -170,7 +170,7 @@ class DefinitionsToRestore:
             )
 
     def before_import(self) -> dict[str, Any]:
-        """Return the missing count, conflicts and unsupported settings as JSON, for the report after the import."""
+        """Return data for the final report: the number of missing definitions, conflicts and omitted settings."""
         return {
             "absent": len(self.absent),
             "conflicts": [

@@ -36,7 +36,10 @@ _POLICY_FREE_VHOST_PREFIX: Final = "\0"
 def restore_transfers(
     cluster: Cluster, archive: BackupReader, targets: Sequence[RestoreTarget], created: Sequence[Item]
 ) -> Iterator[Transfer]:
-    """Describe the messages of ``targets``, given that the definitions ``created`` are imported first."""
+    """Yield a ``Transfer`` per affected queue, so that the plan can check the restore for message loss.
+
+    Assumes that the definitions ``created`` are imported first.
+    """
     existing = {queue.key: queue for queue in cluster.snapshot().queues}
     new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
     queues = {queue.key: queue for queue in new_queues} | existing
@@ -110,7 +113,10 @@ def priorities_of(archive: BackupReader, target: RestoreTarget) -> frozenset[int
 def _current_queues(
     cluster: Cluster, targets: Sequence[RestoreTarget], present: Definitions
 ) -> dict[SourceKey, Queue]:
-    """Count the target queues that the definitions ``present`` list. A snapshot may not have new queues yet."""
+    """Return the existing destination queues with their current message counts.
+
+    Existence is taken from the definitions ``present``, because a cluster snapshot may not have new queues yet.
+    """
     keys = {target.key for target in targets}
     listed = {queue.key: queue for queue in cluster.snapshot().queues}
     queues = [
@@ -144,7 +150,7 @@ def count_restored_messages(
     targets: Sequence[RestoreTarget],
     records: Sequence[Mapping[str, Any]],
 ) -> Iterator[CountComparison]:
-    """Read the final counts of ``targets``, given the backup's ``definitions`` and the ``records`` of the run."""
+    """Yield the expected and the actual message count of each restored queue, to verify the restore."""
     queues = _current_queues(cluster, targets, cluster.content().definitions()[1])
     behaviors = cluster.topology().behaviors(list(queues.values()))
     sources = _source_behaviors(cluster, definitions, targets)

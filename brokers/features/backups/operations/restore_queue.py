@@ -190,7 +190,10 @@ def _restore_cursor(cursor: Mapping[str, Any]) -> dict[str, Any]:
 def _with_archive(
     row: models.Cluster, params: RestoreQueueParameters
 ) -> tuple[RestoreQueueParameters, list[Gap]]:
-    """Choose the archive and the default point in time. Also return any outage between that and the deletion."""
+    """Return ``params`` with the archive and the point in time (default: just before the deletion) filled in.
+
+    Also returns any archiver outage between that default time and the queue's deletion.
+    """
     outages = []
     deletion = row.deleted_queues().filter(vhost=params.vhost, name=params.name).first()
     archive = row.archives.first() if deletion is None else deletion.archive
@@ -209,7 +212,7 @@ def _with_archive(
 
 
 class _ArchivedQueue:
-    """The queue that ``params`` name, at their point in time."""
+    """Reads the queue to restore from the archive, as it was at the requested point in time."""
 
     archive: ArchiveReader
     point: RecoveryPoint

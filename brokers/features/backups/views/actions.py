@@ -266,7 +266,7 @@ class RecoverView(OperationView):
 
 
 def _recovery_timestamp(archived: ArchiveReader, at: datetime, latest: datetime) -> float:
-    """Convert the selected second to a timestamp. The last second of the archive means its exact end."""
+    """Convert the chosen recovery time to a Unix timestamp. Choosing ``latest`` means the archive's exact end."""
     return archived.head.moment if at == latest else at.timestamp()
 
 

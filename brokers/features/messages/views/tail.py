@@ -49,7 +49,7 @@ class TailPage(Page):
 
     @property
     def is_started(self) -> bool:
-        """True if a subscription to the page runs the tail."""
+        """True if the live tail should run: the search is valid, and the user pressed Start if that is required."""
         return not self.search_error and (not self.binds_queue or "start" in self.params)
 
     def audit_subscription(self) -> None:

@@ -458,7 +458,7 @@ def _missing_definitions(link: ShovelLink, params: MoveParameters) -> list[str]:
 
 
 def _durable_items(definitions: Definitions) -> list[Item]:
-    """Return the items except auto-delete and non-durable queues and exchanges, and their bindings."""
+    """Return the definitions, excluding auto-delete or non-durable queues and exchanges and their bindings."""
     declared = items_of(definitions, "queues", "exchanges")
     transient = {item for item in declared if item["auto_delete"] or not item["durable"]}
     return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]

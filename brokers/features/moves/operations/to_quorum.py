@@ -337,7 +337,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
 
 
 class QueueConversion:
-    """The conversion of one queue.
+    """Converts one classic queue to a quorum queue.
 
     It uses a temporary quorum queue with the new queue's settings, and a temporary exchange that preserves
     routing keys. Progress is derived from which of these exist.
@@ -566,7 +566,10 @@ def _earlier_inspection_results(
 def _transfers(
     cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
 ) -> list[Transfer]:
-    """Describe the conversion of the classic ``queues``. Raises ``PreconditionFailed`` if one cannot finish."""
+    """Return a ``Transfer`` per classic queue, to check its conversion for message loss.
+
+    Raises ``PreconditionFailed`` if a queue holds more than it would accept as a quorum queue.
+    """
     topology, queues = cluster.topology(), [queue for queue in queues if queue.type == "classic"]
     planned = [
         planned_queue(*queue.key, topology.adapt_arguments("quorum", queue.arguments)) for queue in queues

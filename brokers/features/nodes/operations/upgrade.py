@@ -223,7 +223,7 @@ def _unavailable_notice(snapshot: ClusterUpdate, drained: Collection[str] = ()) 
 
 
 def _blocking_condition(snapshot: ClusterUpdate, offline: Collection[str], drained: Collection[str]) -> str:
-    """Return why no machine can be stopped now, ignoring replicas on ``offline`` nodes, or ``""``."""
+    """Return why the upgrade must wait before it stops a machine, or ``""``. Ignores ``offline`` replicas."""
     if missing := _unavailable_notice(snapshot, drained):
         return missing
     lagging = [

@@ -293,7 +293,7 @@ class AutomaticBalanceView(AllNodesOperationView):
     hidden_inputs = ("enabled",)
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        """Offer the opposite of the current setting, unless the query specifies one."""
+        """Show the dialog that toggles automatic rebalancing. ``enabled`` in the query selects the new value."""
         form = request.GET.copy()
         if "enabled" not in form:
             form["enabled"] = "" if self._is_enabled() else "1"
