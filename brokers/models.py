@@ -129,11 +129,11 @@ class Cluster(models.Model):
         return [other for other in others if self.allows(Access(writes=(Resource(cluster=other.slug),)))]
 
     def deleted_queues(self) -> models.QuerySet[DeletedQueue]:
-        """Return the deletions that the cluster's archives have recorded, newest first."""
+        """Return the queue deletions that the cluster's continuous archives have recorded, newest first."""
         return DeletedQueue.objects.filter(archive__cluster=self)
 
     def complete_backups(self) -> models.QuerySet[Backup]:
-        """Return the finished backups that protect data.
+        """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
         Partial or damaged ones, the demo's, and the by-products of restoring a queue must not silence the alerts.
         """
@@ -493,7 +493,7 @@ class Archive(models.Model):
 
 
 class DeletedQueue(models.Model):
-    """A deletion that the archiver has seen. This index saves reading the whole archive to list them."""
+    """A queue deletion that the archiver saw. It is stored so that listing deletions need not read the archive."""
 
     archive = models.ForeignKey(Archive, on_delete=models.CASCADE, related_name="deletions")
     group = models.PositiveBigIntegerField(help_text="ID of the queue's Raft group.")

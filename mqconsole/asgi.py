@@ -56,7 +56,7 @@ class RequestHandler(ASGIHandler):
         super().load_middleware(is_async=False)
 
     async def get_response_async(self, request: HttpRequest) -> HttpResponseBase:
-        """Run the request in its owner's turn. Django cancels this call when the client disconnects."""
+        """Run the request within its client's share of threads. Django cancels this if the client disconnects."""
         try:
             _owner.set(await web_budgets.owner_of(request))
             async with web_budgets.threads_for(request.path_info).slot(_owner.get()):
@@ -69,7 +69,7 @@ class RequestHandler(ASGIHandler):
             return _busy_response()
 
     async def send_response(self, response: HttpResponseBase, send: Any) -> None:
-        """Count a large response against its owner's budget until the client has read it."""
+        """Send a response. A large one counts against the client's memory budget until the client has read it."""
         size = len(response.content) if isinstance(response, HttpResponse) else DOWNLOAD_COST_BYTES
         owner, budget = _owner.get(), web_budgets.buffers_for(_owner.get())
         # The upper bound lets a single response of any size through.

@@ -33,7 +33,7 @@ for _name in (
 
 
 class ConsoleCelery(Celery):
-    """Looks up the embedded cluster for each new connection: it may not exist yet when the settings are loaded."""
+    """A Celery app that looks up its broker URL per connection: the cluster may not exist when settings load."""
 
     def connection_for_read(self, url: str | None = None, **kwargs: Any) -> Any:
         return super().connection_for_read(url or self._broker_url(), **kwargs)

@@ -165,7 +165,7 @@ def prepare_environment(command_line: Sequence[str] = ()) -> None:
 
 
 def _apply_rabbitmq_conf(command_line: Sequence[str]) -> None:
-    """Translate RabbitMQ's settings. Their errors stop only the commands that start the broker."""
+    """Convert rabbitmq.conf settings to environment variables. Errors stop only commands that start the broker."""
     from brokers.embedded.engine import rabbitmq_conf
 
     home, words = paths.data_dir(), list(command_line)

@@ -62,7 +62,7 @@ WARNING_INTERVAL_S: Final = 60
 
 
 def install() -> None:
-    """Apply the limits to a Daphne server that has not started yet."""
+    """Apply the connection and request limits to a Daphne server that has not started yet."""
     # The usual soft limit is 1,024 files, and one management port alone may open that many connections.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -96,7 +96,7 @@ def max_token_body_bytes(key: str) -> tuple[int, int | None]:
 
 
 class SendBufferMonitor:
-    """Tracks the notifications by which a transport reports a full send buffer, and passes them on."""
+    """Wraps a Twisted producer, to notify the connection when its send buffer becomes full or empty."""
 
     def __init__(self, producer: Any, connection: LimitedConnection) -> None:
         self._connection = connection
@@ -115,7 +115,7 @@ class SendBufferMonitor:
 
 
 class LimitedConnection(ProtocolWrapper):
-    """One connection, also after an upgrade to a websocket. It is aborted if a request arrives too slowly."""
+    """An HTTP or WebSocket connection that is aborted if a request arrives too slowly."""
 
     def __init__(self, factory: LimitedFactory, protocol: Any, network: str | None) -> None:
         super().__init__(factory, protocol)
@@ -154,7 +154,7 @@ class LimitedConnection(ProtocolWrapper):
         self.abortConnection()
 
     def reserve_body(self, owner: Owner, size: int) -> None:
-        """Set the bytes that the current request uses of the budget for bodies. Raises ``BudgetExceeded``."""
+        """Reserve ``size`` bytes of ``owner``'s budget for this request's body. Raises ``BudgetExceeded``."""
         self.release_body()
         buffers_for(owner).acquire(owner, size)
         self._reservation = owner, size
@@ -193,7 +193,7 @@ class LimitedConnection(ProtocolWrapper):
 
 
 class LimitedRequest(WebRequest):
-    """A request whose body may be large only for an operator, and only within the budget for bodies."""
+    """An HTTP request with a body size limit. Only operators may send large bodies, within a shared budget."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # Django parses forms. Twisted would parse them too, in the event loop and without limits.
@@ -338,7 +338,10 @@ class LimitedRequest(WebRequest):
 
 
 class LimitedWebSocket(WebSocketProtocol):
-    """Limits only incoming messages. Autobahn has one setting for both directions, and page updates are larger."""
+    """A WebSocket that limits the size and rate of incoming messages only.
+
+    Autobahn has one size limit for both directions, and outgoing page updates are larger.
+    """
 
     _frame_credit: float = MAX_FRAME_CREDIT
     _last_frame_at = 0.0

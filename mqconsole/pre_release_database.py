@@ -74,7 +74,7 @@ _OPERATION_KEYS: Final = {
 
 
 def convert(path: Path) -> None:
-    """Convert the database at ``path`` if it predates the reset. Needs its secret key.
+    """Upgrade the SQLite database at ``path`` if it is from before the migration reset. Needs its secret key.
 
     Raises ``BackupError`` if the database is older than the last schema before the reset.
     """

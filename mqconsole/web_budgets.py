@@ -52,19 +52,19 @@ _owners: Final[dict[str, tuple[int | None, float]]] = {}
 
 
 def threads_for(path: str) -> FairSemaphore:
-    """Return the threads that serve ``path``. Slow pages must not fail health checks or scrapes."""
+    """Return the semaphore that limits threads for ``path``. Slow pages must not block health checks or scrapes."""
     if path in ("/healthz", "/readyz"):
         return _probes
     return _scrapes if path.startswith("/metrics") else _pages
 
 
 def buffers_for(owner: Owner) -> FairBudget:
-    """Return the budget for bodies. Anonymous clients can have many addresses, so they have their own."""
+    """Return the byte budget for ``owner``'s HTTP bodies. Anonymous clients can be many, so theirs is separate."""
     return _user_bytes if isinstance(owner, int) else _anonymous_bytes
 
 
 async def owner_of(request: HttpRequest) -> Owner:
-    """Return the owner whose share ``request`` uses. Raises ``BudgetExceeded``."""
+    """Return the user ID, or else the client network, whose budget ``request`` uses. Raises ``BudgetExceeded``."""
     token = request.headers.get("Authorization", "").partition(" ")[2].strip()
     session = request.COOKIES.get(settings.SESSION_COOKIE_NAME, "")
     key = ApiToken.hash_key(ascii((token, session)))
@@ -91,7 +91,7 @@ def _find_user(token_key: str, session_key: str) -> int | None:
 
 
 class SocketBudgetMiddleware:
-    """Limits the open WebSockets of each owner, and lets owners take turns in opening them."""
+    """Limits the open WebSockets of each user or anonymous network, and lets them take turns in connecting."""
 
     def __init__(self, application: Application) -> None:
         self.application = application

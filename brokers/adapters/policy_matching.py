@@ -35,11 +35,11 @@ class PolicyMatcher:
     def possible_policies(
         self, queue: Queue, policies: Sequence[Policy], *, operator: bool
     ) -> list[Policy | None]:
-        """Return the result of ``select``, and then the policies that the broker may apply instead."""
+        """Return each policy that the broker may apply to ``queue``, starting with the result of ``select``."""
         return [self.select(queue, policies, operator=operator)]
 
     def possible_pairs(self, queue: Queue, policies: Sequence[Policy]) -> list[tuple[Definition, Definition]]:
-        """Return the definitions of each possible pair of a policy and an operator policy; at least one pair."""
+        """Return each pair of (policy, operator policy) definitions that may apply to ``queue``; at least one."""
         regular, operator = (
             [
                 policy.definition if policy else {}
@@ -50,7 +50,7 @@ class PolicyMatcher:
         return list(product(regular, operator))
 
     def possible_definitions(self, queue: Queue, policies: Sequence[Policy]) -> list[Definition]:
-        """Return each of the ``possible_pairs`` merged into one definition."""
+        """Return each effective definition (a policy merged with an operator policy) that ``queue`` may have."""
         return [merge_definitions(*pair) for pair in self.possible_pairs(queue, policies)]
 
     def definition(self, queue: Queue, policies: Sequence[Policy]) -> Definition:

@@ -338,7 +338,7 @@ class Telemetry(Section):
 class Environment(
     Data, Broker, Users, Files, Tls, Management, OAuth, Console, Authentication, Backups, Alerts, Telemetry
 ):
-    """All variables."""
+    """Typed access to all of mqconsole's environment variables, as in ``env.MQ_NODES``."""
 
 
 env: Final = Environment()

@@ -26,7 +26,10 @@ class ConfigError(Exception):
 
 
 class ValueType(NamedTuple, Generic[T]):
-    """``accepted`` completes "set it to". ``parse`` raises ``ValueError`` or ``KeyError`` for any other text."""
+    """The type of an environment variable: a parser, and a description of the valid values.
+
+    ``accepted`` follows "set it to" in errors. ``parse`` raises ``ValueError`` or ``KeyError`` for invalid text.
+    """
 
     accepted: str
     parse: Callable[[str], T]
@@ -35,7 +38,7 @@ class ValueType(NamedTuple, Generic[T]):
 
 
 class Section:
-    """Variables that are read from ``values`` at each access. An invalid value raises ``error``."""
+    """A group of environment variables, parsed from ``values`` at each access. An invalid one raises ``error``."""
 
     def __init__(self, values: Mapping[str, str] = os.environ, error: type[Exception] = ConfigError) -> None:
         self.values, self.error = values, error
@@ -114,13 +117,13 @@ def ratio(high: int) -> ValueType[float]:
 
 
 def choice(*names: str) -> ValueType[str]:
-    """Accept one of ``names``, ignoring case."""
+    """Return a value type that accepts one of ``names``, ignoring case."""
     spellings = {name.lower(): name for name in names}
     return ValueType(f"{', '.join(names[:-1])} or {names[-1]}", lambda text: spellings[text.lower()])
 
 
 def items(item: ValueType[T], separators: str = r"[,\s]") -> ValueType[tuple[T, ...]]:
-    """Accept a list, and drop its empty items."""
+    """Return a value type that parses a list of ``item`` values, and drops empty ones."""
 
     def parse(text: str) -> tuple[T, ...]:
         return tuple(item.parse(part.strip()) for part in re.split(separators, text) if part.strip())
@@ -142,7 +145,10 @@ def is_secure_url(url: str) -> bool:
 
 
 class MailServer(NamedTuple):
-    """``smtp`` requires STARTTLS, ``smtps`` uses implicit TLS, and ``smtp+plain`` is unencrypted."""
+    """The address and credentials of an SMTP server.
+
+    The scheme ``smtp`` requires STARTTLS, ``smtps`` uses implicit TLS, and ``smtp+plain`` is unencrypted.
+    """
 
     scheme: str = ""
     host: str = ""

@@ -20,7 +20,7 @@ def add_data_option(parser: ArgumentParser) -> None:
 
 
 def add_subcommands(subcommands: Subcommands) -> None:
-    """Add the parsers of ``ACTIONS``."""
+    """Add the argument parsers of the ``health`` and ``prepare-stop`` subcommands."""
     health = subcommands.add("health", "run a liveness or readiness probe", "Exits with status 0 or 1.")
     health.add_argument(
         "probe",
@@ -43,7 +43,7 @@ def add_subcommands(subcommands: Subcommands) -> None:
 
 
 def run(home: Path, options: Mapping[str, Any]) -> int:
-    """Run one of ``ACTIONS`` and return the exit status."""
+    """Run the ``health`` or ``prepare-stop`` subcommand, and return the exit status."""
     # Each action imports only its own modules, because probes run every few seconds.
     if options["action"] == "health":
         from brokers.embedded.supervisor.health import Unhealthy, check_live, check_ready
@@ -66,7 +66,7 @@ def run(home: Path, options: Mapping[str, Any]) -> int:
 
 
 def main(program: str, arguments: Sequence[str], default_home: Path) -> int:
-    """Parse ``arguments``, which start with one of ``ACTIONS``, run the action and return the exit status."""
+    """Parse and run a ``health`` or ``prepare-stop`` command line, and return the exit status."""
     parser = ArgumentParser(prog=program)
     add_subcommands(Subcommands(parser, add_data_option))
     options = vars(parser.parse_args(arguments))

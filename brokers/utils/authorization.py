@@ -33,7 +33,7 @@ UNDECLARED_ACCESS_MESSAGE: Final = gettext_lazy(
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A queue, or a cluster with everything in it."""
+    """The object of a permission check: one queue, or a cluster with everything in it."""
 
     queue: tuple[str, str] | None = None
     """The virtual host and name of the queue, or None for the entire cluster."""
@@ -54,7 +54,7 @@ queues.
 
 
 class Requirement(NamedTuple):
-    """A permission that must cover a resource."""
+    """A permission that a user must have on a queue or a cluster."""
 
     permission: str
     resource: Resource

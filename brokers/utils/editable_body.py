@@ -79,7 +79,7 @@ class EditableBody:
 
     @classmethod
     def decode(cls, data: bytes, declared: ContentEncoding) -> EditableBody | None:
-        """Return None if the body is binary, corrupt or too large, or would not survive a round trip as text."""
+        """Decode a body for editing. Return None if it is binary, corrupt, too large or not reversible as text."""
         encoding = declared.for_body(data)
         try:
             plain, is_complete = encoding.decompress(data, MAX_TEXT_BYTES)

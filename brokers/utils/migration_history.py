@@ -12,7 +12,7 @@ PRE_RELEASE_MIGRATION: Final = ("people", "0001_initial")
 
 
 def diagnose_migration_history(connection: BaseDatabaseWrapper) -> str | None:
-    """Return an error message if the database predates the reset. Migrating it would fail halfway."""
+    """Return an error message if the database predates the migration reset. ``migrate`` would fail halfway."""
     if PRE_RELEASE_MIGRATION not in MigrationRecorder(connection).applied_migrations():
         return None
     return (

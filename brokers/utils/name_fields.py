@@ -41,7 +41,7 @@ class _EscapedTextMixin(models.Field):
 
 
 class NameField(_EscapedTextMixin, models.CharField):
-    """A name, or a short text that contains one."""
+    """A ``CharField`` for text with AMQP names, which may contain NUL characters and bytes that are not UTF-8."""
 
 
 class TranslatableTextField(_EscapedTextMixin, models.TextField):

@@ -22,7 +22,7 @@ COUNT_FORMATTERS: Final = {"queues": plurals.queues, "backups": plurals.backups}
 
 
 def format_target(target: str) -> str:
-    """Translate a target for display. Targets are stored in English because they identify duplicate operations."""
+    """Translate an operation's target, such as "3 queues". It is stored in English to detect duplicates."""
     if target in TRANSLATABLE_TARGETS:
         return gettext(target)
     number, _, noun = target.partition(" ")

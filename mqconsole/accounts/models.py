@@ -84,7 +84,7 @@ class User(AbstractUser):
 
     @property
     def grant(self) -> ProviderGrant | None:
-        """The grant of the identity provider or the broker, or None for a local user.
+        """The record of the user's external login (single sign-on or broker account), or None for a local user.
 
         A user who has a password becomes a local user when that way to sign in is turned off.
         """
@@ -103,7 +103,7 @@ class User(AbstractUser):
         return self.grant is not None and bool(self.grant.broker_fingerprint)
 
     def has_usable_password(self) -> bool:
-        """Include a broker user's password, so that allauth and the templates ask for it to re-authenticate."""
+        """Return True for broker users too, so that allauth and templates ask for a password to re-authenticate."""
         return super().has_usable_password() or self.is_broker_user
 
     @property
@@ -293,7 +293,7 @@ class ApiToken(models.Model):
 
     @cached_property
     def principal(self) -> Principal:
-        """The owner, restricted to this token's clusters and scope."""
+        """The identity for permission checks: the token's owner, restricted to the token's clusters and scope."""
         clusters = None if self.all_clusters else frozenset(self.clusters.values_list("slug", flat=True))
         withheld: dict[str, set[str]] = {
             self.Scope.ADMIN: set(),

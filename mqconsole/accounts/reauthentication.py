@@ -106,7 +106,7 @@ def context(request: HttpRequest) -> dict[str, Any]:
 
 
 class StepUpMiddleware:
-    """Add ``step_up`` to each request."""
+    """Add ``request.step_up()``, which returns a password prompt if the user must re-authenticate, or else None."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self.get_response = get_response

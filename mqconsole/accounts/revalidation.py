@@ -188,7 +188,7 @@ class _ProviderClient:
         return id_claims | userinfo
 
     def _fetch_userinfo(self) -> dict[str, Any] | None:
-        """Return None if the provider rejects the access token (RFC 6750, section 3.1)."""
+        """Fetch the user's claims, or return None if the access token is rejected (RFC 6750, section 3.1)."""
         headers = {"Authorization": f"Bearer {self.tokens['access_token']}"}
         with get_adapter().get_requests_session() as session:
             response = session.get(self._oauth.profile_url, headers=headers, allow_redirects=False)

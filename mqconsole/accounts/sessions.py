@@ -14,7 +14,10 @@ ANONYMOUS_LIFETIME: Final = timedelta(minutes=15)
 
 
 class SessionStore(db.SessionStore):
-    """Django signs session data with the class name, so renaming this class ends all sessions."""
+    """Database sessions that expire early unless a user has signed in.
+
+    Django signs session data with the class name, so renaming this class ends all sessions.
+    """
 
     def create_model_instance(self, data: dict[str, Any]) -> Any:
         row = super().create_model_instance(data)

@@ -42,7 +42,7 @@ Result = TypeVar("Result")
 
 
 def attempt(request: HttpRequest | None, username: str, check: Callable[[], Result | None]) -> Result | None:
-    """Call ``check``, which returns None for a wrong secret, unless a limit is reached.
+    """Run a password or code ``check``, unless too many attempts have failed. It must return None on failure.
 
     Return the result of ``check``, or None if it was not called. ``username`` must be exactly the name that
     ``check`` looks up, so that no other spelling reaches the same account with a separate count.

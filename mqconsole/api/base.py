@@ -76,7 +76,7 @@ class ResponseSchema(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The token of a request, and the cluster in its URL as far as the token may access it."""
+    """The authenticated client of an API request: its token, and the URL's cluster with the token's permissions."""
 
     token: ApiToken
     authorized_cluster: Cluster | None

@@ -165,7 +165,7 @@ def latest_verification() -> Verification | None:
 
 
 def verify(path: Path | None = None) -> Verification:
-    """Recompute the chain, and compare it with the heads in ``path`` and with the operation records."""
+    """Check the audit log for tampering, against the hashes exported to ``path`` and the operation records."""
     verification = Verification()
     # Read the heads first: events appended after that are legitimate, but every event up to a head must
     # exist.
@@ -249,7 +249,7 @@ def audited_fields(operation: Operation) -> dict[str, Any]:
 
 
 def read_heads(path: Path, verification: Verification | None = None) -> Iterator[tuple[int, str]]:
-    """Yield the exported heads as (sequence number, digest). A missing file has none."""
+    """Yield the (sequence number, digest) checkpoints that ``export_head`` wrote to ``path``, if it exists."""
     try:
         lines = path.read_text(encoding="ascii", errors="replace").splitlines()
     except FileNotFoundError:
@@ -264,7 +264,7 @@ def read_heads(path: Path, verification: Verification | None = None) -> Iterator
 
 
 def export_head() -> Head | None:
-    """Write the chain's head to the file and the log, if it has changed since the last export."""
+    """Write the latest audit event's number and hash to ``HEADS_FILE`` and the log, unless already exported."""
     head = Head.objects.filter(pk=1).first()
     if head is None:
         return None

@@ -68,7 +68,7 @@ class Event(models.Model):
 
 
 class Head(models.Model):
-    """The end of the chain. This single row is locked to append an event."""
+    """The sequence number and hash of the latest audit event. This single row is locked to append an event."""
 
     seq = models.PositiveBigIntegerField(default=0)
     digest = models.CharField(max_length=64, default="0" * 64)

@@ -114,7 +114,7 @@ def _prepare_server(command: list[str]) -> None:
 
 
 def _drop_root(home: Path) -> None:
-    """Take over the volume and continue as the default user, as RabbitMQ's image does."""
+    """Make the default user the owner of ``home``, and switch from root to that user, as RabbitMQ's image does."""
     try:
         volume.change_owner(home, DEFAULT_UID, DEFAULT_GID)
         process.switch_user(DEFAULT_UID, DEFAULT_GID)

@@ -14,7 +14,10 @@ from mqconsole import paths
 
 
 def register_commands() -> None:
-    """Add the commands. Outside a container, the server belongs to systemd or to ``mqconsole cluster``."""
+    """Add ``rabbitmqctl stop`` and ``shutdown`` in a container.
+
+    Elsewhere, systemd or ``mqconsole cluster`` stops the server.
+    """
     commands.add("stop", "[<pidfile>]")(stop)
     commands.add("shutdown", "[--wait]")(stop)
 

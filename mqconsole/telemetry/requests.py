@@ -18,7 +18,7 @@ _VALID_REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}")
 
 
 class RequestMiddleware:
-    """Use the request ID that a proxy supplied, or generate one."""
+    """Give each request an ID, generated unless a proxy supplied one, and open its tracing span."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self.get_response = get_response

@@ -15,7 +15,10 @@ from brokers.utils.translatable import gettext as _
 
 
 class EmbeddedAdministration(SharedAdministration):
-    """Adds the methods for which the management API would need several commits, or list every queue and client."""
+    """Manages the embedded cluster's virtual hosts, users, permissions and policies.
+
+    It uses the control API where the management API would need several commits, or list every queue and client.
+    """
 
     def __init__(self, call: Call) -> None:
         super().__init__(InProcessManagement(call))

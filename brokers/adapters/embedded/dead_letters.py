@@ -112,7 +112,7 @@ def message_page(page: api.Browsed) -> MessagePage:
 
 
 def select(command: SelectionCommand, selector: MessageSelector, first: int) -> SelectionCommand:
-    """Limit ``command`` to the selected messages from the position ``first`` on, and return it."""
+    """Copy the message filter ``selector`` and the start offset ``first`` into a control command, and return it."""
     command.first, command.until, command.positions = first, selector.until, selector.positions
     command.groups, command.search = selector.groups, selector.search
     return command

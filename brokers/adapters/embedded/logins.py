@@ -28,14 +28,17 @@ class BrokerUnavailable(Exception):
 
 @dataclass(frozen=True, slots=True)
 class BrokerLogin:
-    """A broker user. ``fingerprint`` changes with the password, and when the user is limited to loopback."""
+    """A broker user's tags, and a ``fingerprint`` that changes with the password or a restriction to loopback."""
 
     tags: tuple[str, ...]
     fingerprint: str
 
 
 def authenticate(home: Path, name: str, password: str, address: str) -> BrokerLogin | None:
-    """Log in for the client at ``address``, or return None if a node refuses. Raises ``BrokerUnavailable``."""
+    """Check a broker user's password for a client at ``address``, and return the user, or None if it is refused.
+
+    Raises ``BrokerUnavailable``.
+    """
     return _parse(_call(home, api.Authenticate(name, password, address, port=0)))
 
 
@@ -71,7 +74,7 @@ class RemoteGuestCheck:
         self._is_allowed = False
 
     def is_allowed(self, home: Path) -> bool:
-        """Return the latest answer of a node. Only one caller at a time waits for a new one."""
+        """Return whether ``guest`` can log in remotely. While one caller asks a node, others use the cache."""
         if time.monotonic() >= self._next_check and self._lock.acquire(blocking=False):
             try:
                 self._is_allowed = bool(_call(home, api.AllowsRemoteGuest(), LOOKUP_TIMEOUT_S))

@@ -25,7 +25,7 @@ _CONSOLE: Final = User(CONSOLE_USER, ("administrator",), frozenset())
 
 
 class InProcessManagement:
-    """Implements ``ManagementApi`` without a password, and without the HTTP process.
+    """Calls the management API's handlers directly in the console's process, without HTTP or a password.
 
     A failed control call raises the adapter's ``ClusterError``, which handlers do not catch. The console therefore
     gets the node's error class and translated text, not RabbitMQ's wording. Do not use a route whose handler must
@@ -56,7 +56,7 @@ class InProcessManagement:
 
 
 class _ConsoleGateway(Gateway):
-    """Calls any node that responds. It has no node of its own, and therefore no statistics cache."""
+    """Gives management API handlers access to any responding node. Unlike ``Gateway``, it caches no statistics."""
 
     def __init__(self, call: Call) -> None:
         super().__init__(_no_client, node="")

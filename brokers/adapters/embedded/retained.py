@@ -110,7 +110,7 @@ def _add_summary(summary: MessageSummary, part: api.ReplaySummary) -> None:
 
 
 def _configure(command: ReplayCommand, selection: Selection, target: ReplayTarget | None) -> ReplayCommand:
-    """Set the filter and the target of ``command``, and return it."""
+    """Copy a replay's message filter and destination into the control ``command``, and return the command."""
     command.match_key, command.match_headers, command.search = (
         selection.key,
         dict(selection.headers),

@@ -129,7 +129,10 @@ def _run_cluster(home: Path) -> Iterator[ScratchCluster]:
 
 
 def _without_broker_settings(environment: dict[str, str]) -> dict[str, str]:
-    """Remove the real cluster's listeners, users and definitions, and keep the node from reading its files."""
+    """Return the environment for the temporary node, without the real cluster's listeners, users and definitions.
+
+    The result also keeps the node from reading the real cluster's configuration files.
+    """
     removed = {
         rule.variable for rule in RULES if "_MEMORY" not in rule.variable and "_DISK_" not in rule.variable
     }

@@ -11,7 +11,7 @@ from brokers.utils.translatable import gettext as _
 
 
 class EmbeddedTail(ControlCalls, Tail):
-    """Reads a tail through any node, which collects the samples of all nodes."""
+    """Samples the messages that pass a queue or exchange. Any one node collects the samples of all nodes."""
 
     def __init__(self, call: Call, source: TailSource) -> None:
         super().__init__(call)

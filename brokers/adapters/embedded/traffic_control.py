@@ -9,7 +9,7 @@ from brokers.embedded.engine.control import api
 
 
 class EmbeddedTrafficControl(ControlCalls, TrafficControl):
-    """Controls deliveries at each queue's leader."""
+    """Pauses, resumes and rate-limits a queue's deliveries, through control commands that its leader runs."""
 
     def pause(
         self, queue: QueueKey, *, by: str, reason: str, duration_s: int | None, resume_rate: float | None

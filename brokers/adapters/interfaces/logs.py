@@ -25,7 +25,7 @@ class LogHead:
 
 @dataclass(frozen=True, slots=True)
 class LogHeads:
-    """The ``heads`` of the groups that one node leads, and the ``terms`` of all its replicas, by group ID.
+    """One node's Raft log positions by group ID: ``heads`` for the groups it leads, ``terms`` for all replicas.
 
     ``boot`` changes when the node restarts.
     """

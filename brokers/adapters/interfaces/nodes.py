@@ -134,7 +134,7 @@ class Nodes(ABC):
 
     @abstractmethod
     def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
-        """Return the loss of the least damaged replica, or None unless the queue is fenced for data loss."""
+        """Return the data loss of a queue's least damaged replica, or None unless data loss has fenced it."""
 
     @abstractmethod
     def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:

@@ -24,7 +24,10 @@ class TailSource:
 
 
 class Tail(ABC):
-    """A live tail, for one thread. It starts with the first ``read``, and must be read every ``LEASE_S``."""
+    """A live tail, which samples the messages that pass a queue or exchange without consuming them.
+
+    Use it from one thread. It starts with the first ``read``, and must be read every ``LEASE_S``.
+    """
 
     warnings: Sequence[str] = ()
     """The reasons why the last ``read`` could not see some messages, as sentences."""

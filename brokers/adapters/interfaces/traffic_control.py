@@ -33,4 +33,4 @@ class TrafficControl(ABC):
 
     @abstractmethod
     def message_groups(self, queue: QueueKey) -> MessageGroups:
-        """Count a queue's message groups. Their names are message contents."""
+        """Return statistics of a queue's message groups. Protect the group names like message contents."""

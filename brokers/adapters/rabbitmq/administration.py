@@ -14,7 +14,10 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 
 
 class RabbitMQAdministration(SharedAdministration):
-    """Adds the methods that need several requests, because a PUT replaces a resource and lists have no counts."""
+    """Manages RabbitMQ's virtual hosts, users, permissions and policies through the management API.
+
+    The methods added here need several requests, because a PUT replaces a resource and lists have no counts.
+    """
 
     _api: Management
 

@@ -132,7 +132,7 @@ class RabbitMQClients(Clients):
             return Client(details, tuple(channels), tuple(consumers))
 
     def _amqp10_consumers(self, anonymous: Sequence[Row], connections: Sequence[Row]) -> list[Consumer]:
-        """Find the AMQP 1.0 connections of consumers that ``/api/consumers`` lists without a connection."""
+        """Return the AMQP 1.0 consumers, looking up the connections that ``/api/consumers`` omits for them."""
         vhosts = {row["queue"]["vhost"] for row in anonymous}
         candidates = [row for row in connections if AMQP_1_0 in protocol_of(row) and row["vhost"] in vhosts]
         links: dict[tuple[str, str, str], list[Consumer]] = defaultdict(list)

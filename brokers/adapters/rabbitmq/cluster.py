@@ -117,7 +117,7 @@ def connect(options: Mapping[str, Any]) -> Cluster:
 
 @lru_cache(maxsize=64)
 def _get_cached_cluster(settings: RabbitSettings) -> RabbitMQCluster:
-    """Cache adapters: each remembers the last responsive node, so a dead node delays only one call."""
+    """Return a cached adapter. It remembers the last responsive node, so a dead node delays only one call."""
     return RabbitMQCluster(settings)
 
 

@@ -163,7 +163,7 @@ class QueueReader:
 
     @property
     def is_valid(self) -> bool:
-        """True if the delivered messages are still held and will be for a while.
+        """True if this reader still holds its unacked messages, and is not close to the consumer timeout.
 
         The broker requeues and redelivers them after the consumer timeout or a leader change.
         """

@@ -33,10 +33,10 @@ class _Batch:
 
 
 class QueueCounts:
-    """Counts with a passive ``queue.declare``, which is current and covers clients of all protocols.
+    """Counts a queue's messages and consumers with a passive ``queue.declare``.
 
-    The management API's statistics, which are seconds old, are the fallback if AMQP is unreachable, a connection
-    limit is reached or the queue is exclusive.
+    That count is current, and covers clients of all protocols. The management API's statistics, which are seconds
+    old, are the fallback if AMQP is unreachable, a connection limit is reached or the queue is exclusive.
     """
 
     def __init__(self, management: Management, connect: Callable[[str], AmqpClient] | None = None) -> None:

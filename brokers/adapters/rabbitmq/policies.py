@@ -95,7 +95,7 @@ def compute_effective_settings(
 def _candidates(
     matcher: RabbitMQPolicyMatcher, queue: Queue, policies: Iterable[Policy], reported: str | None
 ) -> tuple[PolicyCandidate, ...]:
-    """Rank the policies that certainly match ``queue``, and the one that RabbitMQ has ``reported`` for it."""
+    """Return the policies that match ``queue`` by precedence, including the one that RabbitMQ has ``reported``."""
     matching = {
         policy.name: policy
         for policy in policies

@@ -61,10 +61,12 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
     def reported_or_possible_pairs(
         self, queue: Queue, policies: Iterable[Policy], report: Row | None, planned: Sequence[Policy] = ()
     ) -> list[tuple[Definition, Definition]]:
-        """Return the definition that RabbitMQ reports for ``queue`` if it holds, otherwise ``possible_pairs``.
+        """Return the pairs of (policy, operator policy) definitions that may apply to ``queue``.
 
-        ``report`` is the row of the existing queue with that name, read with ``disable_stats``: with statistics,
-        the policy is seconds old. ``planned`` policies do not exist yet, so the report cannot reflect them.
+        The definition that RabbitMQ reports is used if it is still valid; otherwise ``possible_pairs`` predicts
+        them. ``report`` is the row of the existing queue with that name, read with ``disable_stats``: with
+        statistics, the policy is seconds old. ``planned`` policies do not exist yet, so the report cannot reflect
+        them.
         """
         planned = [policy for policy in planned if self.applies(policy, queue) is not False]
         if (

@@ -66,7 +66,10 @@ MAX_END_PROBES: Final = 64
 
 
 class SkippedOffsets(Enum):
-    """The interpretation of offsets that RabbitMQ does not deliver, if the stream protocol is unavailable."""
+    """Whether the stream offsets that AMQP 0-9-1 skips are offset tracking entries or may hold messages.
+
+    It is used only if the stream protocol is unavailable.
+    """
 
     TRACKING = auto()
     """Skipped offsets are tracking entries: only AMQP clients write to the stream, so none is compressed."""

@@ -31,7 +31,7 @@ class NodeDownError(CommandError):
 
 
 def failure(code: ExitCode, reason: str, document: object = None) -> CommandError:
-    """Return an error in RabbitMQ's default format."""
+    """Return a ``CommandError`` that prints "Error:" and then ``reason``, as ``rabbitmqctl`` does."""
     return CommandError(code, f"Error:\n{reason}", document)
 
 

@@ -127,7 +127,7 @@ class Invocation:
             ) from error
 
     def change(self, command: api.Command[api.Result]) -> api.Result:
-        """Like ``call``, for a command that changes the cluster."""
+        """Run a control command that changes the cluster, with the CLI as its actor. Raises like ``call``."""
         command.actor = ACTOR
         return self.call(command)
 
@@ -161,7 +161,7 @@ class Invocation:
         return vhost
 
     def columns(self, default: str, optional: str = "") -> list[str]:
-        """Return the columns that the arguments select. Both parameters are space-separated column names."""
+        """Return the output columns that the user named, or ``default``. Both parameters are space-separated."""
         selected = list(dict.fromkeys(" ".join(self.arguments).replace(",", " ").split()))
         known = {*default.split(), *optional.split()}
         if unknown := [column for column in selected if column not in known]:

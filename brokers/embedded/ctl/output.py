@@ -19,7 +19,7 @@ class Message(NamedTuple):
 
 
 class Table(NamedTuple):
-    """The ``columns`` of ``rows``. A missing or None value is printed as an empty cell."""
+    """Tabular command output. ``columns`` are the keys to print from each row; a missing or None value is blank."""
 
     columns: Sequence[str]
     rows: Iterable[Mapping[str, Any]]

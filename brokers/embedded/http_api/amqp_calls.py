@@ -48,7 +48,7 @@ def transfer_messages(request: Request, command: api.Command[api.Result]) -> api
 
 
 def resource_exists(request: Request, lookup: api.Command[Any]) -> bool:
-    """Return whether ``lookup`` finds its queue or exchange."""
+    """Return whether a queue or exchange exists, by running the control command ``lookup`` that fetches it."""
     try:
         request.cluster.call(lookup)
     except ControlError as error:

@@ -103,7 +103,7 @@ class ManagementApp:
     async def _respond(
         self, http: HttpRequest, incoming: requests.Request, resources: ExitStack
     ) -> responses.Response:
-        """Return the response. Its share of the budget is held until ``resources`` is closed."""
+        """Authenticate and handle an API request. Its resource budget stays reserved until ``resources`` closes."""
         if not http.path.startswith(f"{self._path_prefix}/api/"):
             raise not_found()
         http = replace(http, path=http.path.removeprefix(self._path_prefix))

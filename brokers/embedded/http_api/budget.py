@@ -33,7 +33,10 @@ _ACCEPTS_GZIP: Final = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.I
 
 
 class ProcessBudget:
-    """Shared by user name. Scrapes are shared by address, and have their own part because they need no password."""
+    """Limits the requests, buffer memory and threads of the HTTP process, and shares them fairly among users.
+
+    Prometheus scrapes need no password, so they have separate limits, which are shared by client address.
+    """
 
     def __init__(self, max_body_bytes: int = DEFAULT_MAX_BODY_BYTES) -> None:
         self.requests = FairBudget(MAX_REQUESTS)
@@ -47,7 +50,7 @@ class ProcessBudget:
 
 
 class Client:
-    """The connection of a request. This base class stands in for it under other servers than ``HttpConnection``."""
+    """A request's interface to its client connection. ``HttpConnection`` overrides these no-op defaults."""
 
     def cancel_on_disconnect(self) -> CancelScope:
         """Return a scope that is canceled when the client disconnects. It still waits for a running thread."""
@@ -58,10 +61,10 @@ class Client:
         return False
 
     def on_authenticated(self) -> None:
-        """Protect the connection from being displaced, and allow time for the body."""
+        """Protect a logged-in connection from eviction by new ones, and allow time to send the request body."""
 
     def on_response_ready(self) -> None:
-        """Limit the time for reading the response."""
+        """Start the timeout within which the client must read the response."""
 
 
 def client_of(scope: Scope) -> Client:
@@ -69,7 +72,7 @@ def client_of(scope: Scope) -> Client:
 
 
 class Reservation:
-    """The buffer space of one request."""
+    """The bytes that one request has reserved from the process's shared budget for buffer memory."""
 
     def __init__(self, buffers: FairBudget, owner: str) -> None:
         self._buffers = buffers
@@ -77,7 +80,10 @@ class Reservation:
         self._bytes = 0
 
     def resize(self, size: int, *, can_refuse: bool = True) -> None:
-        """Hold ``size`` bytes. If they are unavailable, raise ``BudgetExceeded`` or else take all that are."""
+        """Change the reservation to ``size`` bytes.
+
+        If they are unavailable, raise ``BudgetExceeded``, or take all free bytes if ``can_refuse`` is False.
+        """
         # The cap admits the largest request even while another user holds a full share.
         growth = (min(size, self._buffers.capacity // 4) if size > CHUNK_BYTES else 0) - self._bytes
         if not can_refuse:
@@ -93,7 +99,10 @@ class Reservation:
 
 
 async def run_in_thread(client: Client, work: Callable[[], T]) -> T:
-    """Call ``work``, or raise ``RequestAbandoned``. The caller must hold a slot of the ``ProcessBudget``."""
+    """Run ``work`` in a worker thread, or raise ``RequestAbandoned`` if the client has already disconnected.
+
+    The caller must hold a slot of the ``ProcessBudget``.
+    """
     if client.has_left():
         raise RequestAbandoned
     return await to_thread.run_sync(work, limiter=CapacityLimiter(math.inf))

@@ -15,7 +15,7 @@ from brokers.embedded.http_api.statistics import with_deliver, with_rates
 def fetch_clients(
     cluster: Gateway, command: api.ListClientDetails, *, needs_all_nodes: bool = False
 ) -> list[Row]:
-    """Return all rows that match the filters of ``command``.
+    """Fetch all pages of the connections, channels or consumers that match the filters of ``command``.
 
     The clients of a node that does not respond are left out, unless ``needs_all_nodes`` makes that an error.
     """
@@ -43,12 +43,12 @@ def connection_name(row: Row) -> str:
 
 
 def address_of(name: str) -> str:
-    """Return the control API's ``address`` for a connection name, which has brackets around IPv6 addresses."""
+    """Convert a RabbitMQ connection name to the control API's ``address`` by removing its IPv6 brackets."""
     return name.replace("[", "").replace("]", "")
 
 
 def connection_details(row: Row) -> dict[str, Any]:
-    """Return the reference to the connection of a row."""
+    """Return RabbitMQ's ``connection_details`` object: the connection name, peer host and peer port."""
     host, port = _endpoints(row)[0]
     return {"name": connection_name(row), "peer_host": host, "peer_port": port}
 

@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class QueueSample(NamedTuple):
-    """The lengths and the counters of a queue, or their sums over several queues, by their names in the API."""
+    """The message counts of a queue, or the sums for several, at one time. Fields have management API names."""
 
     messages: int = 0
     messages_ready: int = 0
@@ -61,7 +61,7 @@ LengthHistory = Sequence[tuple[float, Mapping[QueueKey, QueueSample]]]
 
 
 class ClusterState:
-    """The result of applying the items of one change stream. Not thread-safe."""
+    """A copy of the cluster's nodes and queues, built from one node's stream of changes. Not thread-safe."""
 
     def __init__(self) -> None:
         self.sequence = -1
@@ -72,7 +72,7 @@ class ClusterState:
         self._samples: dict[QueueKey, QueueSample] = {}
 
     def apply(self, change: Row, now: float) -> None:
-        """Apply the stream's first item or a change, received at the Unix time ``now``."""
+        """Apply the initial snapshot or a later change, which was received at the Unix time ``now``."""
         self._header |= {
             key: change[key] for key in ("version", "cluster", "answered_by", "metadata") if key in change
         }
@@ -127,7 +127,7 @@ class _Subscription(Follower[Row]):
 
 
 class ClusterCache:
-    """Follows the change stream from the first request until the cache is idle. Thread-safe."""
+    """Caches the cluster's state by following a node's changes, from the first request until idle. Thread-safe."""
 
     def __init__(self, open_stream: OpenStream, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
         self._open_stream = open_stream
@@ -136,7 +136,7 @@ class ClusterCache:
         self._subscription: _Subscription | None = None
 
     def snapshot(self, sequence: int, timeout_s: float) -> dict[str, Any]:
-        """Return the snapshot once the stream has reached ``sequence``. Raises ``ControlError``."""
+        """Wait for change number ``sequence``, then return the cached cluster state. Raises ``ControlError``."""
         with self._changed:
             current = self._subscribe()
             if not self._changed.wait_for(
@@ -148,7 +148,7 @@ class ClusterCache:
             return current.state.snapshot()
 
     def history(self) -> LengthHistory:
-        """Return the samples that have been collected so far, without waiting for the node."""
+        """Return the past samples of the queues' message counts, without waiting for the node."""
         with self._changed:
             return list(self._subscribe().state.history)
 

@@ -29,7 +29,7 @@ _MISSING_TAG_REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """The route of a request, its path variables, and its unverified credentials."""
+    """A routed API request before authentication: its route, path variables and unverified credentials."""
 
     route: Route
     variables: dict[str, str]
@@ -38,12 +38,12 @@ class Call:
 
     @property
     def works_without_quorum(self) -> bool:
-        """True for the health checks of a node. A liveness probe must not restart the survivor of an outage."""
+        """True for node health checks, so that a liveness probe does not restart a node for lack of a quorum."""
         return self.route.is_health_check and "vhost" not in self.variables
 
 
 def resolve(http: HttpRequest) -> Call | Response:
-    """Route a request below ``/api/``. Return the response if it needs no node. Raises ``ApiError`` 404."""
+    """Route an API request to a ``Call``, or answer it at once if that needs no node. Raises ``ApiError`` 404."""
     by_method = find_routes(ROUTES, split_path(http.path)[1:])
     if not by_method:
         raise not_found()
@@ -83,7 +83,7 @@ def _is_cross_origin(headers: Mapping[str, str]) -> bool:
 
 
 def run(request: Request, call: Call) -> Response:
-    """Run the handler. Blocks. Raises ``ApiError`` or ``ControlError``."""
+    """Run the route's blocking handler and return its response. Raises ``ApiError`` or ``ControlError``."""
     return call.route.handler(request, **call.variables)
 
 
@@ -100,7 +100,10 @@ def _parse_authorization(header: str) -> tuple[str, str] | None:
 
 
 def authenticate(http: HttpRequest, cluster: Gateway, call: Call) -> User:
-    """Verify the credentials, the tag and the virtual host. Blocks. Raises ``ApiError`` or ``ControlError``."""
+    """Return the request's user after checking the password, the user's tags and access to the virtual host.
+
+    Blocks. Raises ``ApiError`` or ``ControlError``.
+    """
     try:
         account = cluster.call(
             api.Authenticate(call.user, call.password, http.host, http.port, call.works_without_quorum)
@@ -122,7 +125,7 @@ def authenticate(http: HttpRequest, cluster: Gateway, call: Call) -> User:
 
 
 def required_login(user: User, call: Call) -> api.RequiredLogin | None:
-    """Return the facts about ``user`` on which the authorization of ``call`` depends."""
+    """Return the login details (fingerprint, tags, vhosts) that the node rechecks before each control command."""
     if call.works_without_quorum:
         return None
     vhost = call.variables.get("vhost")

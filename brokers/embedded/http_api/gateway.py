@@ -19,7 +19,7 @@ class RequestAbandoned(Exception):
 
 
 class Gateway:
-    """Makes control calls on behalf of the node called ``node``. Thread-safe.
+    """The HTTP API's access to the cluster: sends control commands to the node called ``node``. Thread-safe.
 
     ``connect`` returns a client with the current members and secret, which can change while the server runs.
     ``listeners`` are the open HTTP ports for this node. The server replaces the list when they change.
@@ -53,7 +53,7 @@ class Gateway:
 
 
 class RequestGateway(Gateway):
-    """The view of ``shared`` for one request. The node checks ``login`` before it executes each command.
+    """Wraps the ``shared`` gateway for one request, so that the node rechecks ``login`` before each command.
 
     Calls raise ``RequestAbandoned`` once the client ``has_left``, unless that would leave a change incomplete.
     """

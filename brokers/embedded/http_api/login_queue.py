@@ -33,7 +33,7 @@ _Client = tuple[str, str | None]
 
 
 class LoginQueue:
-    """Runs the logins of one node. Use it from one event loop.
+    """Queues one node's password checks, and shares threads fairly among clients. Use it from one event loop.
 
     A *known* client is a user who has logged in from the same address before. The password has no influence on the
     order, because a faster answer would reveal a correct guess in spite of the throttle.

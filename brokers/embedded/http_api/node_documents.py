@@ -36,13 +36,13 @@ def find_node(overview: api.Overview, name: str) -> Row:
 
 
 def listeners_of(cluster: Gateway, details: NodeDetails) -> list[Listener]:
-    """Return the ports of a node, and those of this process if it serves that node."""
+    """Return a node's listeners, including this process's HTTP listeners if they serve that node."""
     own = cluster.listeners if details.node == cluster.node else ()
     return [*details.listeners, *own]
 
 
 def contexts(cluster: Gateway) -> list[dict[str, Any]]:
-    """Return the web applications of this process."""
+    """Return RabbitMQ's ``contexts`` list, which has one entry for each HTTP listener of the node."""
     return [
         {
             "node": cluster.node,

@@ -33,7 +33,7 @@ class _Atom(str):
 
 
 def properties_key(routing_key: str, arguments: Mapping[str, object]) -> str:
-    """Return the key of a binding with the given decoded AMQP ``arguments``."""
+    """Return RabbitMQ's URL identifier of a binding: the routing key and a hash of the decoded ``arguments``."""
     key = _quote(routing_key)
     if not arguments:
         return key or "~"
@@ -79,7 +79,7 @@ def _typed_term(value: object) -> tuple[_Atom, object]:
 
 
 def _hash_term(term: object, state: int) -> int:
-    """Return the hash ``state`` after ``term``, which must be a non-empty list or part of one."""
+    """Mix an Erlang ``term`` (a non-empty list or part of one) into the hash ``state``, and return the result."""
     match term:
         case _Atom():
             return _mix(_ATOM + _hash_atom(term), _ATOM, state)[2]
@@ -134,7 +134,7 @@ def _hash_bytes(data: bytes, seed: int) -> int:
 
 
 def _mix(a: int, b: int, c: int) -> tuple[int, int, int]:
-    """Mix three words, modulo 2**32."""
+    """Run the mixing step of the lookup2 hash on three 32-bit integers."""
     a, b, c = a & _MASK, b & _MASK, c & _MASK
     for first, second, third in ((13, 8, 13), (12, 16, 5), (3, 10, 15)):
         a = ((a - b - c) ^ (c >> first)) & _MASK

@@ -30,7 +30,7 @@ def replicated_queues(snapshot: Row) -> list[Row]:
 
 
 def declaration(row: Row) -> Row:
-    """Return the ``QueueDeclaration`` of a queue. It is missing until a leader has reported it."""
+    """Return a queue's declared properties (``QueueDeclaration``), or only its type until a leader reports them."""
     return row.get("declaration") or {"type": row["arguments"].get(QUEUE_TYPE, "classic")}
 
 
@@ -80,13 +80,13 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
 
 
 def queue_totals(row: Row) -> dict[str, int]:
-    """Return the lengths that ``enable_queue_totals`` adds to a queue without statistics."""
+    """Return a queue's total, ready and unacked message counts, for the ``enable_queue_totals`` query option."""
     messages, ready, unacked, *_ = QueueSample.from_row(row)
     return {"messages": messages, "messages_ready": ready, "messages_unacknowledged": unacked}
 
 
 def _state(state: str, has_online_replica: bool) -> str:
-    """Return RabbitMQ's name for a state. It has none for an election, during which a queue counts as running."""
+    """Convert a queue's state to RabbitMQ's name for it. A queue that is electing a leader counts as running."""
     if state == "no-quorum":
         return "minority" if has_online_replica else "down"
     return "crashed" if state == "fenced" else "running"

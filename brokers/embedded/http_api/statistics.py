@@ -98,7 +98,7 @@ class QueueStatistics:
 
 
 def with_deliver(stats: dict[str, Any]) -> dict[str, Any]:
-    """Add ``deliver`` to the statistics of a queue or channel, which count all kinds of delivery together."""
+    """Copy ``deliver_get`` to ``deliver`` in queue or channel statistics: the broker does not count them apart."""
     return stats | {"deliver": stats["deliver_get"], "deliver_details": stats["deliver_get_details"]}
 
 
@@ -161,7 +161,7 @@ def _add_counters(parts: Iterable[Counters]) -> defaultdict[str, list[float]]:
 
 
 def churn_rates(traffic: Iterable[Traffic]) -> dict[str, Any]:
-    """Return the summed churn of the nodes in ``traffic``."""
+    """Return RabbitMQ's ``churn_rates`` (such as connections opened and closed), summed over the nodes."""
     totals = _add_counters(node.churn for node in traffic)
     return with_rates({name: totals[counter] for name, counter in _CHURN.items()})
 

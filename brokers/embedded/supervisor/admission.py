@@ -24,9 +24,10 @@ def check_node_ports(home: Path, node: NodeConfig) -> None:
 def request_admission(
     member: Endpoint, node: NodeConfig, secret: bytes, invitation: str = JOIN_SECRET
 ) -> dict[str, Any]:
-    """Return the argument for ``ClusterConfig.join``. Raises ControlError or ConfigError.
+    """Ask ``member`` to admit ``node`` to its cluster, and return the response for ``ClusterConfig.join``.
 
-    The caller must listen on the cluster port of ``node``, because the cluster tests that it can connect.
+    Raises ControlError or ConfigError. The caller must listen on the cluster port of ``node``, because the cluster
+    tests that it can connect.
     """
     ports = node.amqp, node.peer, node.management
     command = api.Join(

@@ -62,7 +62,7 @@ def _port_path(home: Path) -> Path:
 
 
 class AmqpTunnel:
-    """The listener. It refuses all clients until ``is_enabled`` is set."""
+    """A loopback server that forwards the console's AMQP connections to the nodes, once ``is_enabled`` is set."""
 
     def __init__(self, home: Path, report: Callable[[str], None]) -> None:
         self.is_enabled = False
@@ -150,7 +150,7 @@ async def _open_address(config: ClusterConfig, address: str, endpoint: Endpoint)
 
 
 async def _splice(client: Streams, node: Streams) -> None:
-    """Copy in both directions until one side closes. AMQP heartbeats detect a node that is lost silently."""
+    """Relay bytes between a client and a node until one closes. AMQP heartbeats detect a silently lost node."""
     copies = [asyncio.create_task(_copy(client[0], node[1])), asyncio.create_task(_copy(node[0], client[1]))]
     try:
         await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)

@@ -49,7 +49,7 @@ _NOT_A_MEMBER: Final = "this machine is not a member of a cluster yet"
 
 
 def remove_applicant_files(folder: Path) -> None:
-    """Delete the files of the time before the admission. Call this before a node starts."""
+    """Delete the state files that this machine used while waiting to join. Call this before a node starts."""
     for path in (folder / _STATE_FILE, folder / FORMATION_STATUS_FILE):
         if path.exists():
             remove_durably(path)
@@ -61,7 +61,10 @@ def save_status(folder: Path, reason: str) -> None:
 
 
 class Application:
-    """Answers the peers on the cluster port of the future ``node``, and executes the formation's actions."""
+    """Creates or joins a cluster through peer discovery, on a machine that has no data yet.
+
+    Meanwhile, it answers the peers on the cluster port of the future ``node``.
+    """
 
     def __init__(
         self, home: Path, node: NodeConfig, discovery: Discovery, report: Callable[[str], None]
@@ -77,7 +80,7 @@ class Application:
         self._state: EmptyMachine
 
     async def run(self) -> None:
-        """Return when cluster.json exists. Raises ConfigError or HomeError."""
+        """Run until this machine is a cluster member (cluster.json exists). Raises ConfigError or HomeError."""
         if ClusterConfig.has_node_data(self._home):
             raise ConfigError(
                 f"{self._folder} holds a node's data but no cluster.json; restore that file, or move the "
@@ -143,7 +146,7 @@ class Application:
         self._report(f"founded a new cluster of {', '.join(node.host for node in nodes)}")
 
     async def _join(self, address: str) -> bool:
-        """Return whether the member at ``address`` has admitted this machine."""
+        """Ask the member at ``address`` to admit this machine, and return whether it did."""
         member, node = self._discovery.endpoints[address], node_config(self._state.machine)
         try:
             response = await in_daemon_thread(
@@ -169,7 +172,7 @@ class Application:
     # -- durable state --------------------------------------------------------------------------------
 
     def _load(self) -> None:
-        """Resume with the stored key and promise, unless they were made for another host or other ports."""
+        """Load this machine's key and the cluster formation plan it agreed to, unless its host or ports changed."""
         path = self._folder / _STATE_FILE
         try:
             stored = parse_answer(json.loads(path.read_bytes())) if path.exists() else None

@@ -38,7 +38,7 @@ class NoMemberAnswered(ConfigError):
 
 
 def attach(home: Path) -> ClusterConfig:
-    """Attach ``home``, or bring it up to date, in one attempt. Raises ``ConfigError``."""
+    """Fetch the cluster's configuration for a console without nodes, in one attempt. Raises ``ConfigError``."""
     return Attachment(home).refresh()
 
 
@@ -51,9 +51,10 @@ def is_attached(home: Path) -> bool:
 
 
 class Attachment:
-    """Fetches the content of an attached home. The constructor raises ``ConfigError`` for invalid settings.
+    """Copies the cluster's configuration from a member to the data directory of a console without nodes.
 
-    With ``is_following``, the caller must refresh every ``ATTACH_INTERVAL_S``, and rotations wait for that.
+    The constructor raises ``ConfigError`` for invalid settings. With ``is_following``, the caller must refresh
+    every ``ATTACH_INTERVAL_S``, and rotations wait for that.
     """
 
     def __init__(self, home: Path, *, is_following: bool = False) -> None:
@@ -79,7 +80,7 @@ class Attachment:
         return self._preferred is not None
 
     def refresh(self) -> ClusterConfig:
-        """Store the answer of a member with a majority or, failing that, the newest answer of any member.
+        """Fetch and store the cluster's configuration from a member with a majority, or else the newest copy.
 
         Raises ``NoMemberAnswered``, or another ``ConfigError`` if a file cannot be read or written.
         """
@@ -106,7 +107,7 @@ class Attachment:
         return self._store(max(answers, key=lambda answer: answer["next_id"]))
 
     def _candidates(self, failures: list[str]) -> Iterator[Endpoint]:
-        """Yield the last member that answered, the configured peers, and the members that joined since."""
+        """Yield the endpoints to ask: the last member that answered, the configured peers, then known members."""
         if self._preferred is not None:
             yield self._preferred
         for peer in self._peers.peers:

@@ -110,7 +110,7 @@ class _AttachedConsole:
         self._supervisor.report_unlogged(f"\n{self.processes.format_banner()}  Stop       Ctrl-C\n")
 
     async def _hold_claim(self, tasks_queue: str) -> None:
-        """Keep the rule that a cluster has one console with SQLite. Raise StartFailed if it is another one.
+        """Register as the cluster's only console with SQLite. Raise StartFailed if another is, or takes over.
 
         Without a majority, the owner is unknown. The console then starts to show the outage, but its tunnel stays
         closed, so that it cannot take another console's tasks when the majority returns.

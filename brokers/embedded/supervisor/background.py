@@ -156,7 +156,7 @@ def _wait_until_ready(config: ClusterConfig, is_keeper_alive: Callable[[], bool]
 
 
 def _wait_for_api(config: ClusterConfig, keeper: subprocess.Popen[bytes]) -> bool:
-    """Wait until the management API listens. Return False if the keeper exits, which it does after a timeout."""
+    """Wait until the management API listens. Return False if the supervising daemon exits, as on its timeout."""
     while keeper.poll() is None:
         if http_api.is_listening(config):
             return True

@@ -120,7 +120,7 @@ _READ_BYTES: Final = 65_536
 
 
 class Child:
-    """A ``ProcessSpec`` and its current process.
+    """A supervised child process, which is started from a ``ProcessSpec`` and restarted when it exits.
 
     ``report`` receives one line for each event that the operator should see.
     """

@@ -32,7 +32,7 @@ _URL_PASSWORD: Final = re.compile(r"(://[^/:]*:)[^/]*(?=@)")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
-    """Write the files, settings, warnings and errors. Return whether the broker can start with them."""
+    """Print the configuration files, settings, warnings and errors. Return whether the broker can start."""
     rabbitmq_conf.undo(os.environ)
     files, file_errors = {}, []
     try:
@@ -76,7 +76,7 @@ def _describe_settings(
 
 
 def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
-    """Yield the errors of single variables, and those that the nodes and the HTTP process find in combinations."""
+    """Validate the environment variables, individually and in combination, and yield the error messages."""
     has_cluster = ClusterConfig.path(home).exists()
     checks: tuple[Callable[[], object], ...] = (
         *(partial(getattr, env, name) for name in VARIABLES),

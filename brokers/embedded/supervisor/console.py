@@ -38,7 +38,7 @@ def web_address() -> Port:
 
 
 class ConsoleProcesses:
-    """The console of ``home``, which needs no nodes on this machine. It also gets ``variables``."""
+    """Starts and stops the console's processes, with extra environment ``variables``. It needs no local nodes."""
 
     def __init__(
         self, supervisor: Supervisor, home: Path, web: Port, variables: Mapping[str, str] | None = None

@@ -57,13 +57,13 @@ def cancel_takeover(home: Path) -> None:
 
 
 def ensure_token(home: Path) -> None:
-    """Give a console that starts before its claim a console token, which a claimed cluster refuses."""
+    """Store a placeholder console token until ``claim`` runs. A cluster with a registered console rejects it."""
     if not (home / _CLAIM_FILE).exists():
         write_atomically(home / _CLAIM_FILE, b"unclaimed")
 
 
 def remove_token(home: Path) -> None:
-    """Remove the token of this console, because it is not exclusive."""
+    """Delete the token that identifies the cluster's only console. Use it when several consoles may run."""
     (home / _CLAIM_FILE).unlink(missing_ok=True)
 
 
@@ -97,7 +97,7 @@ def claim(home: Path, tasks_queue: str) -> None:
 
 
 def check(home: Path) -> None:
-    """Raise ``ConsoleElsewhere`` if another machine has taken over, and ControlError without a majority."""
+    """Raise ``ConsoleElsewhere`` if another machine now runs the console, and ControlError without a majority."""
     config = ClusterConfig.load(home)
     host = _call_local_node(config, ControlClient.from_config(config), api.GetConsoleHost())["host"]
     if host not in ("", config.host):

@@ -42,7 +42,7 @@ _INVITATION: Final = re.compile(r"\[?(?P<host>[\w.:-]+)\]?:(?P<port>\d+)/(?P<nam
 
 
 def join(home: Path, invitation: str, host: str | None = None, amqp_port: int | None = None) -> ClusterConfig:
-    """Join a cluster with one node that listens on ``host``.
+    """Add this machine to an existing cluster by ``invitation``, as one new node that listens on ``host``.
 
     ``host`` defaults to the local address that routes to the inviting machine. The caller must hold the lock
     on ``home``, which must not contain a cluster yet. Raises ConfigError or HomeError.
@@ -168,7 +168,7 @@ async def _serve(supervisor: Supervisor, config: ClusterConfig) -> int:
 
 
 def main() -> int:
-    """Claim the inherited lock and supervise the nodes."""
+    """Run the daemon: take over the MQ_HOME lock from the parent process, and supervise the nodes."""
     parser = argparse.ArgumentParser(prog="keeper", description="Keeps a cluster's nodes running.")
     parser.add_argument("--home", type=Path, required=True)
     parser.add_argument("--lock", type=int, required=True, help="file descriptor of the held MQ_HOME lock")

@@ -25,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 def diagnose(control: ControlClient, snapshot: Mapping[str, Any]) -> list[str]:
-    """Return the causes and remedies as lines of text, or no lines if nothing waits for a majority.
+    """Explain why the cluster or its queues lack a majority and how to fix it. Return no lines if none does.
 
     ``snapshot`` is the result of the control call ``snapshot``. An election in progress does not count as waiting.
     """

@@ -36,7 +36,7 @@ async def in_daemon_thread(function: Callable[[], _T]) -> _T:
 
 
 class Discovery:
-    """Polls the peers of the machine ``host``, whose cluster port is ``port``."""
+    """Asks the machines in ``MQ_PEERS`` for their state. ``host`` and the cluster ``port`` are this machine's."""
 
     def __init__(self, peers: PeerList, secret: JoinSecret, host: str, port: int) -> None:
         self.peers = peers
@@ -48,12 +48,12 @@ class Discovery:
 
     @property
     def settings(self) -> str:
-        """The peer list in a form that is equal on machines with equivalent settings."""
+        """The peer list and cluster size as normalized text, so that machines can compare their settings."""
         entries = ",".join(sorted(str(Peer(peer.host, peer.port or self._port)) for peer in self.peers.peers))
         return f"{entries} (size {self.peers.size})"
 
     async def ask_all(self) -> dict[str, Answer]:
-        """Return the answer of every peer, by address."""
+        """Ask all peers concurrently whether they belong to a cluster, and return the responses by address."""
         targets = self.peers.peers
         name, port = targets[0]
         if self.peers.is_discovery_name or (len(targets) == 1 and name != self._me.host):

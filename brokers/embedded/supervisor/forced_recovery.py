@@ -128,7 +128,10 @@ def recover(home: Path, lost: Sequence[str], confirmed: bool, echo: Callable[[st
 
 
 class ForcedRecovery:
-    """The recovery steps. The nodes must run under a supervisor that restarts them when they exit."""
+    """Recovers a cluster that has permanently lost its majority, from the surviving replicas.
+
+    The nodes must run under a supervisor that restarts them when they exit.
+    """
 
     def __init__(self, config: ClusterConfig, lost: Sequence[str], echo: Callable[[str], None]) -> None:
         self._config = config

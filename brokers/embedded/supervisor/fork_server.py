@@ -116,7 +116,7 @@ class ForkServer:
         raise OSError(f"{self._spec.name} could not fork; see its log")
 
     def _is_ready(self) -> bool:
-        """Return whether the current server process has sent its greeting. A restarted one sends another."""
+        """Return whether the fork server has reported that it is ready. After a restart, it must report again."""
         with suppress(BlockingIOError):
             while True:
                 self._greeting = json.loads(self._socket.recv(_MAX_MESSAGE_BYTES))

@@ -54,7 +54,7 @@ _CLONE_ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The arguments of ``ClusterConfig.ensure``."""
+    """This machine's requested data directory, node count, AMQP port and host, for ``ClusterConfig.ensure``."""
 
     home: Path
     nodes: int | None
@@ -98,7 +98,7 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
 
 
 class _Machine:
-    """A machine with ``MQ_PEERS``."""
+    """Manages this machine's cluster membership through peer discovery (``MQ_PEERS``)."""
 
     def __init__(self, layout: Layout, peers: PeerList, supervisor: Supervisor) -> None:
         require_key()
@@ -143,7 +143,7 @@ class _Machine:
             follower.cancel()
 
     async def _stay_out(self) -> None:
-        """Wait for the stop that follows a removal. Exiting would only make an orchestrator restart the process."""
+        """Idle after removal from the cluster until stopped. An orchestrator would restart a process that exits."""
         reason = "this machine was removed from the cluster; stop it, or restart it to join as a new member"
         save_status(self._home / "cluster", reason)
         self._supervisor.report(reason)
@@ -153,7 +153,7 @@ class _Machine:
         return Discovery(self._peers, self._secret, self._host, node.peer)
 
     async def _prepare(self) -> ClusterConfig:
-        """Return the configuration of a machine that may start its nodes."""
+        """Check the existing data, create or join the cluster if necessary, and return its configuration."""
         layout = self._layout
         if ClusterConfig.path(self._home).exists():
             await self._check_volume(ClusterConfig.load(self._home))
@@ -168,7 +168,10 @@ class _Machine:
         return ClusterConfig.ensure(self._home, layout.nodes, layout.amqp_port, self._host)
 
     async def _check_volume(self, config: ClusterConfig) -> None:
-        """Raise ConfigError if the volume belongs to another machine or cluster. Set it aside if it was removed."""
+        """Raise ConfigError if the data directory belongs to another machine or cluster.
+
+        Move the data aside if this machine was removed from the cluster.
+        """
         config.require_local_nodes()
         discovery = self._discovery(config.local_nodes[0])
         if config.host not in (self._host, LOOPBACK) and await self._is_other_machine(config, discovery):
@@ -186,7 +189,7 @@ class _Machine:
                 self._set_data_aside(removal)
 
     async def _is_other_machine(self, config: ClusterConfig, discovery: Discovery) -> bool:
-        """Return whether the volume's stored host still is a machine, as opposed to an old name of this one."""
+        """Return whether the host stored in the data directory is another machine, not this one's former name."""
         listed = {peer.host for peer in self._peers.peers}
         # When the machines get new IP addresses, one of them may get the former address of this one.
         has_new_addresses = is_ip_address(config.host) and not listed <= {node.host for node in config.nodes}
@@ -217,7 +220,7 @@ class _Machine:
         return watching.result()
 
     async def _watch(self, config: ClusterConfig) -> Removed:
-        """Return when the cluster confirms this machine's removal. Raise ConfigError if it must not run."""
+        """Poll the peers until they confirm this machine's removal. Raise ConfigError if it must not run."""
         discovery = self._discovery(config.local_nodes[0])
         previous: Removed | Duplicate | Conflict | None = None
         skipped = REVIEWS_PER_POLL

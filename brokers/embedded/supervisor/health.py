@@ -81,7 +81,7 @@ def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
 
 
 def describe_data_loss(snapshot: Mapping[str, Any]) -> list[str]:
-    """Return a line for each replica that needs a record without an intact copy."""
+    """Return a line of text for each replica that has a damaged log record of which no intact copy exists."""
     return [
         f"data loss on {node['name']}: {description}"
         for node in snapshot["nodes"]

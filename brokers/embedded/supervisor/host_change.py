@@ -14,7 +14,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_host_change(home: Path, host: str | None) -> None:
-    """Raise ConfigError if ``host`` is new, and the nodes of ``home`` still answer at their stored host.
+    """Reject a copied data directory: raise ConfigError if ``host`` is new, but the nodes still run at the old one.
 
     The other machines refuse such a copy too (``PeerLocator``), but one that has a majority of the nodes would not
     need them to serve clients.

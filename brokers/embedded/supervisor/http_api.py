@@ -24,7 +24,7 @@ _PROBE_TIMEOUT_S: Final = 1.0
 
 
 def process_spec(config: ClusterConfig, console: Port | None = None) -> ProcessSpec:
-    """Return the process spec, with the console's secrets removed. The process proxies to ``console``."""
+    """Return the spec of the HTTP API process, which proxies to ``console`` but gets none of its secrets."""
     options = (
         () if console is None else ("--console-host", console.host, "--console-port", str(console.number))
     )
@@ -48,7 +48,7 @@ def console_url(config: ClusterConfig) -> str | None:
 
 
 def required_ports(config: ClusterConfig) -> list[Port]:
-    """Return the ports without which the process does not start. Raises ``ConfigError`` for invalid settings."""
+    """Return the ports that the HTTP API process needs to start. Raises ``ConfigError`` for invalid settings."""
     return [_port(listener) for listener in _listeners(config) if listener.is_required]
 
 
@@ -63,7 +63,7 @@ def is_listening(config: ClusterConfig) -> bool:
 
 
 async def start(supervisor: Supervisor, config: ClusterConfig, console: Port | None = None) -> Child:
-    """Start the process, and warn about optional ports that are in use. Raises StartFailed."""
+    """Start the HTTP API process, and warn about optional ports that are in use. Raises StartFailed."""
     optional = (item for item in _listeners(config) if not item.is_required and item.host != IPV6_LOOPBACK)
     try:
         check_ports(map(_port, optional))

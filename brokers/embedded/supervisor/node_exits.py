@@ -32,7 +32,7 @@ MAX_DETAIL_CHARS: Final = 500
 
 
 class ExitRecorder:
-    """Implements ``child.Observer`` for a node. Its failures are reported, and never affect the node."""
+    """A ``child.Observer`` that records why a node exited. Its failures are reported and never affect the node."""
 
     def __init__(self, home: Path, node: str, oom_kills: Callable[[], int] = count_oom_kills) -> None:
         self._home = home
@@ -110,7 +110,7 @@ class ExitRecorder:
         return "fatal-error", shorten(error.partition("\n")[0], MAX_DETAIL_CHARS)
 
     def _report_exit(self) -> list[str]:
-        """Send the exit and the end of the log to the other machines. Return the failures known in time."""
+        """Send the node's exit reason and last log lines to other machines. Return the send errors seen so far."""
         config = ClusterConfig.load(self._home)
         others = [node.name for node in config.nodes if node not in config.local_nodes]
         if not others or self._record is None or all(node.name != self._node for node in config.nodes):

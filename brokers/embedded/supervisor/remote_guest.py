@@ -19,7 +19,10 @@ WARNING: Final = (
 
 
 async def warn_about_remote_guest(supervisor: Supervisor, config: ClusterConfig) -> None:
-    """Ask a local node, because the user may have been changed or deleted since the cluster was created."""
+    """Warn if ``guest`` can log in from other machines with the default password.
+
+    A local node is asked, because the user may have been changed or deleted since the cluster was created.
+    """
     if "guest" in env.MQ_LOOPBACK_USERS:
         return
     control, node = ControlClient.from_config(config), config.local_nodes[0].name

@@ -146,7 +146,7 @@ class Rotator:
 
     @property
     def _rotation(self) -> tuple[Credential, str, list[str]]:
-        """The parameters that every step starts with."""
+        """The first arguments of every rotation command: the credential, the rotation ID and the node names."""
         return self._credential, self._id, self._nodes
 
     def _step(self, step: api.RotationStep[api.Result]) -> dict[str, api.Result]:

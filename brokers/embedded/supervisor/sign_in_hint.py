@@ -11,7 +11,7 @@ ADMIN_USERNAME: Final = "admin"
 
 
 def describe_sign_in(home: Path, is_admin_new: bool) -> str:
-    """Return the "User" and "Password" lines. ``is_admin_new`` is true if this start created the local admin."""
+    """Return the banner lines that explain how to sign in. ``is_admin_new``: this start created the local admin."""
     local_admin = f"  User       {ADMIN_USERNAME}\n  Password   {_password_hint(home, is_admin_new)}\n"
     if not env.MQ_BROKER_SIGN_IN:
         return local_admin

@@ -9,7 +9,10 @@ from brokers.embedded.engine.node.listeners import addresses, tls
 
 
 def format_startup_lines(config: ClusterConfig) -> Iterator[str]:
-    """Yield the lines for a machine whose nodes and management API serve clients."""
+    """Yield RabbitMQ's startup log lines: one per AMQP listener, then "Server startup complete".
+
+    Use them only once the nodes and the management API serve clients.
+    """
     listen = addresses.from_environment(config.host)
     for node in config.local_nodes:
         if not listen.requires_tls:

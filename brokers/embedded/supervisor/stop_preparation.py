@@ -30,7 +30,7 @@ class StillNeeded(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """The effect of stopping some nodes now."""
+    """The result of checking whether some nodes can stop now without any Raft group losing its majority."""
 
     critical: tuple[str, ...] = ()
     """The Raft groups that would lose their majority, but will not once their other replicas have caught up."""
@@ -85,7 +85,7 @@ def _is_caught_up(replica: Replica) -> bool:
 
 
 def _must_wait(members: Set[str], voters: Collection[str], available: Set[str], stopping: Set[str]) -> bool:
-    """Return whether a group needs ``stopping`` for its majority now, but would not with all members available."""
+    """Return whether a Raft group needs the ``stopping`` nodes for its majority only until others recover."""
     can_spare = 2 * len(members - stopping) > len(members)
     is_spared = 2 * sum(voter in available for voter in voters) > len(voters)
     return can_spare and not is_spared and not stopping.isdisjoint(voters)
@@ -120,7 +120,7 @@ def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) ->
 def _wait_until_spared(
     control: ControlClient, names: Set[str], timeout_s: float, report: Callable[[str], None]
 ) -> str:
-    """Return the reason for not waiting, or an empty string once the nodes can be spared."""
+    """Wait until no majority depends on the nodes ``names``. Return "", or the reason why waiting cannot help."""
     deadline, reported = time.monotonic() + timeout_s, ""
     while True:
         try:
@@ -151,5 +151,5 @@ def _wait_until_spared(
 
 
 def _announce(control: ControlClient, names: Set[str], *, transfer: bool = False) -> int:
-    """Announce the stop on each node. Return the number of leadership transfers in progress."""
+    """Notify the nodes ``names`` that they will stop. Return the number of leadership transfers in progress."""
     return sum(control.send(api.PrepareStop(transfer), node=name)["pending"] for name in names)

@@ -244,7 +244,7 @@ class Command(StandaloneCommand):
 
 
 def _audit_removal(config: ClusterConfig, keep: Collection[str], state: str, nodes: Sequence[str]) -> None:
-    """Store a report on every machine that stays, because the console may read it from any of them."""
+    """Store an audit record of removing ``nodes`` on every remaining machine: the console may read any of them."""
     control = ControlClient.from_config(config)
     command = api.NoteRemoval(new_report(config, nodes=list(nodes), state=state))
     for name in (node.name for node in config.nodes if node.host in keep):

@@ -188,7 +188,7 @@ def _prepare(staged: Path, manifest: Manifest) -> None:
 
 
 def _mark_completed(manifest: Manifest) -> None:
-    """Finish the record of the backup itself, which would otherwise be deleted as a failed backup."""
+    """Mark the source backup as completed in the restored database, or it would be deleted as a failed backup."""
     backup = Backup.objects.select_related("operation").get(name=manifest.name)
     backup.completed, backup.partial = from_timestamp(manifest.ended), manifest.partial
     backup.messages, backup.size, backup.stored = manifest.messages, manifest.bytes, manifest.stored

@@ -84,7 +84,7 @@ class _Closable(Protocol):
 
 
 class RabbitMQDeadLetters(DeadLetters):
-    """Dead-letter access for one web request or one attempt of a redrive or discard.
+    """Reads, redrives and discards RabbitMQ dead letters during one web request or one attempt of an operation.
 
     Messages that it still holds unacked are requeued when it is garbage collected.
     """

@@ -23,7 +23,7 @@ _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
 
 
 def own_row(status: api.Snapshot) -> Row:
-    """Return the row of the node that reported the cluster ``status``."""
+    """Return the responding node's own entry from the list of nodes in the cluster ``status``."""
     return next(row for row in status["nodes"] if row["name"] == status["answered_by"])
 
 

@@ -43,7 +43,7 @@ def is_websocket_handshake(scope: Scope) -> bool:
 
 
 def request_headers(scope: Scope, signature: str) -> RawHeaders:
-    """Return the headers for the console. Raises ``ApiError`` 400 if the length of the body is ambiguous.
+    """Return the request headers to forward to the console. Raises ``ApiError`` 400 for an ambiguous body length.
 
     The framing headers are derived from the parsed request, so the console cannot find another end of the body.
     """
@@ -74,7 +74,7 @@ def request_headers(scope: Scope, signature: str) -> RawHeaders:
 
 
 def response_headers(headers: Iterable[tuple[bytes, bytes]]) -> RawHeaders:
-    """Return the headers for the client. uvicorn adds the date and the framing."""
+    """Return the console's response headers to forward to the client. uvicorn adds the date and the framing."""
     return [item for item in _end_to_end(list(headers)) if item[0] != b"date"]
 
 

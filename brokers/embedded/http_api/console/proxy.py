@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class Tunnel(Protocol):
-    """The bytes of a client's connection after a protocol switch."""
+    """Reads and writes raw bytes on a client's connection after its upgrade to a WebSocket."""
 
     async def read(self) -> bytes: ...
     async def write(self, data: bytes) -> None: ...
@@ -52,7 +52,7 @@ class ClientConnection(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ConsoleProxy:
-    """Serves the console at ``address``. Without an address, it redirects to the public ``base_url``, if any.
+    """A reverse proxy to the console at ``address``. Without an address, it redirects to ``base_url``, if set.
 
     With ``is_local_only``, it treats clients on other machines as if there were no address.
     """
@@ -87,7 +87,7 @@ class ConsoleProxy:
         await response(scope, receive, send)
 
     async def _forward(self, address: ConsoleAddress, scope: Scope, receive: Receive, send: Send) -> bool:
-        """Return False if the console did not respond, in which case nothing was sent to the client."""
+        """Proxy a request to the console. If it does not respond, send the client nothing and return False."""
         target = b"?".join(filter(None, (scope["raw_path"], scope["query_string"])))
         if not target.startswith(b"/") or scope["method"] == "CONNECT":
             raise bad_request("The request target must be a path")
@@ -130,7 +130,7 @@ def _is_local(scope: Scope) -> bool:
 
 
 class _Exchange:
-    """One request and its response. Every timeout aborts the client's connection, which ends the exchange."""
+    """Relays one request to the console and its response back. Any timeout aborts the client's connection."""
 
     def __init__(self, client: ClientConnection, upstream: Upstream, receive: Receive, send: Send) -> None:
         self._client = client

@@ -26,7 +26,7 @@ def sign(home: Path, address: str) -> str:
 
 
 def is_signed(home: Path, forwarded_for: str, signature: str) -> bool:
-    """Return whether a management port of the cluster in ``home`` appended the last entry of ``forwarded_for``."""
+    """Return whether ``signature`` proves that this cluster's proxy added the last X-Forwarded-For entry."""
     address = forwarded_for.rpartition(",")[2].strip()
     if not (address and signature and address.isascii() and signature.isascii()):
         return False
@@ -40,7 +40,7 @@ def _digest(key: bytes, address: str) -> str:
 
 @lru_cache(maxsize=1)
 def _keys(home: Path, second: int) -> tuple[bytes, ...]:
-    """Return the accepted keys, the current one first. They are read once per ``second`` to follow a rotation."""
+    """Return the keys for signing client addresses, current key first. Reloaded each ``second`` for rotations."""
     try:
         return tuple(ClusterConfig.load(home).console_passwords())
     except ConfigError as error:

@@ -32,7 +32,7 @@ def _counter(name: str, help: str, *names: str, labels: Mapping[str, str] | None
 
 
 def _disk_metric(name: str, help: str, value: Callable[[Node], float | None]) -> NodeMetric:
-    """Return a gauge that defaults to 0, and is omitted for nodes that do not report disk damage."""
+    """Define a gauge about disk damage. A missing value is 0, but nodes without damage statistics are omitted."""
     return NodeMetric(name, help, lambda node: None if node.damaged_records is None else value(node) or 0)
 
 

@@ -59,7 +59,7 @@ _TOPOLOGY_FAMILIES: Final = {
 
 
 class NodeExporter(Exporter):
-    """Exports the gateway's node. The constructor and the methods raise ``ControlError``.
+    """Exports the Prometheus metrics of one node. The constructor and the methods raise ``ControlError``.
 
     ``vhosts`` filters the queues and exchanges, and is empty for all virtual hosts.
     """

@@ -93,7 +93,7 @@ def delete_binding(request: Request, key: str, **path: str) -> Response:
 
 
 def _endpoints(vhost: str, source: str, kind: str, destination: str) -> Binding:
-    """Convert the variables of a binding's path to a binding without a key and arguments."""
+    """Return a ``Binding`` with only the source and destination from a URL path. ``kind`` is "q" or "e"."""
     if kind not in ("q", "e"):
         raise not_found()
     if kind == "q":

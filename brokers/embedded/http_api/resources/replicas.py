@@ -98,7 +98,7 @@ def _change_replicas(
     queues: Iterable[Document],
     is_needed: Callable[[list[str]], bool],
 ) -> Response:
-    """Run ``command`` for every queue for whose replica nodes it ``is_needed``.
+    """Add or remove a replica on ``node`` for each queue for which ``is_needed(replica_nodes)`` is true.
 
     Raises ``ApiError`` 400 afterwards if it was rejected for any queue.
     """

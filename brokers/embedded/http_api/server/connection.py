@@ -29,7 +29,7 @@ MAX_HEADER_BYTES: Final = 32 << 10
 
 
 def server_config(app: ASGIApp) -> uvicorn.Config:
-    """Return the configuration with which an ``HttpConnection`` serves ``app``."""
+    """Return the uvicorn configuration for serving ``app`` over an ``HttpConnection``."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         connection: HttpConnection = scope["state"][CONNECTION]
@@ -55,7 +55,7 @@ def server_config(app: ASGIApp) -> uvicorn.Config:
 
 
 class _Tunnel:
-    """The bytes of a connection that has become a WebSocket, with flow control in both directions."""
+    """Reads and writes raw bytes on a connection that has become a WebSocket, with flow control both ways."""
 
     def __init__(self, transport: asyncio.Transport, flow: FlowControl) -> None:
         self._transport = transport
@@ -73,7 +73,10 @@ class _Tunnel:
 
 
 class HttpConnection(H11Protocol, Client):
-    """A connection with deadlines. Its limiter counts it as authenticated only during an authenticated request."""
+    """A uvicorn HTTP connection that disconnects slow clients.
+
+    The connection limiter counts it as authenticated only during an authenticated request.
+    """
 
     def __init__(self, config: uvicorn.Config, state: ServerState, admission: Admission) -> None:
         super().__init__(config, state, {CONNECTION: self})

@@ -155,7 +155,7 @@ class HttpServer:
 
 
 def _connect(home: Path) -> ControlClient:
-    """Return a client with the current credentials. They are read for each call, so a rotation fails no request."""
+    """Return a control API client. Credentials are read for each call, so that a rotation fails no request."""
     try:
         return cached_client(ClusterConfig.load(home))
     except ConfigError as error:

@@ -52,7 +52,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings of one machine.
+    """The settings of one machine's management API and Prometheus listeners.
 
     ``ports`` has the configured port of the first node for each service: None for the default, or 0 to disable it.
     """
@@ -102,7 +102,7 @@ class Settings:
         )
 
     def publishes(self, console: ConsoleAddress) -> bool:
-        """Return whether other machines may use ``console``. It is never opened to them without a setting."""
+        """Return whether to proxy ``console`` for clients on other machines, which a setting must allow."""
         return self.is_container or console == self.console or console.host in _ALL_ADDRESSES
 
     def listeners(self, config: ClusterConfig) -> list[Listener]:
