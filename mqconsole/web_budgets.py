@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from io import BytesIO
 from typing import Any, Final
 
@@ -37,21 +37,36 @@ MAX_CACHED_OWNERS: Final = 2048
 OWNER_TTL_S: Final = 60
 """The time for which a revoked session or token still uses its user's share."""
 
+
+class Slots:
+    """Separate slots for users and for anonymous clients, which could take every share with a few addresses."""
+
+    def __init__(self, users: int, anonymous: int, max_tasks: int) -> None:
+        self._users = FairSemaphore(users, max_tasks)
+        self._anonymous = FairSemaphore(anonymous, max_tasks)
+
+    def slot(self, owner: Owner) -> AbstractAsyncContextManager[None]:
+        return (self._users if isinstance(owner, int) else self._anonymous).slot(owner)
+
+
 # One owner gets at most half of each number.
-_pages: Final = FairSemaphore(slots=24, max_tasks=1024)
-_scrapes: Final = FairSemaphore(slots=4, max_tasks=128)
-_probes: Final = FairSemaphore(slots=8, max_tasks=1024)
-_lookups: Final = FairSemaphore(slots=8, max_tasks=1024)
-_handshakes: Final = FairSemaphore(slots=8, max_tasks=1024)
+_pages: Final = Slots(users=24, anonymous=8, max_tasks=1024)
+_scrapes: Final = Slots(users=4, anonymous=4, max_tasks=128)
+_probes: Final = Slots(users=2, anonymous=8, max_tasks=1024)
+_lookups: Final = Slots(users=4, anonymous=4, max_tasks=1024)
+_handshakes: Final = Slots(users=8, anonymous=2, max_tasks=1024)
 _sockets: Final = FairBudget(1024)
+_anonymous_sockets: Final = FairBudget(256)
 _user_bytes: Final = FairBudget(192 << 20)
 _anonymous_bytes: Final = FairBudget(64 << 20)
 
 _owners: Final[dict[str, tuple[int | None, float]]] = {}
 """The user ID and the expiry time, by the hash of a request's credentials."""
+_unknown_owners: Final[dict[str, tuple[int | None, float]]] = {}
+"""The same for credentials without a user, so that forged ones evict no user."""
 
 
-def threads_for(path: str) -> FairSemaphore:
+def threads_for(path: str) -> Slots:
     """Return the threads that serve ``path``. Slow pages must not fail health checks or scrapes."""
     if path in ("/healthz", "/readyz"):
         return _probes
@@ -68,13 +83,15 @@ async def owner_of(request: HttpRequest) -> Owner:
     token = request.headers.get("Authorization", "").partition(" ")[2].strip()
     session = request.COOKIES.get(settings.SESSION_COOKIE_NAME, "")
     key = ApiToken.hash_key(ascii((token, session)))
-    user_id, expiry = _owners.get(key, (None, 0.0))
+    user_id, expiry = _owners.get(key) or _unknown_owners.get(key, (None, 0.0))
     if (token or session) and expiry < time.monotonic():
-        async with _lookups.slot(client_network(request)):
+        async with _lookups.slot(client_network(request) if user_id is None else user_id):
             user_id = await database_sync_to_async(_find_user)(token, session)
-        _owners[key] = user_id, time.monotonic() + OWNER_TTL_S
-        if len(_owners) > MAX_CACHED_OWNERS:
-            del _owners[next(iter(_owners))]
+        _owners.pop(key, None)
+        cache = _unknown_owners if user_id is None else _owners
+        cache[key] = user_id, time.monotonic() + OWNER_TTL_S
+        if len(cache) > MAX_CACHED_OWNERS:
+            del cache[next(iter(cache))]
     return client_network(request) if user_id is None else user_id
 
 
@@ -111,8 +128,9 @@ class SocketBudgetMiddleware:
         async with AsyncExitStack() as socket, AsyncExitStack() as handshake:
             try:
                 owner = await owner_of(ASGIRequest({**scope, "method": "GET"}, BytesIO()))
-                _sockets.acquire(owner)
-                socket.callback(_sockets.release, owner)
+                budget = _sockets if isinstance(owner, int) else _anonymous_sockets
+                budget.acquire(owner)
+                socket.callback(budget.release, owner)
                 await handshake.enter_async_context(_handshakes.slot(owner))
             except BudgetExceeded:
                 await send({"type": "websocket.close"})  # The browser retries with a backoff.

@@ -66,6 +66,42 @@ def test_an_abandoned_request_keeps_its_slot_or_never_starts(
     assert paths == ["/metrics/1", "/metrics/4"]
 
 
+def test_anonymous_clients_with_many_addresses_leave_a_user_its_share(
+    rf: RequestFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handler, request = RequestHandler(), rf.get("/", headers={"Cookie": "sessionid=alice"})
+
+    async def find_user(token: str, session: str) -> int | None:
+        return 1 if session == "alice" else None
+
+    async def occupy(slots: web_budgets.Slots, network: str) -> None:
+        async with slots.slot(network):
+            await asyncio.Event().wait()
+
+    async def scenario() -> int:
+        await web_budgets.owner_of(request)
+        for number in range(3):
+            await web_budgets.owner_of(rf.get("/", headers={"Cookie": f"sessionid=forged{number}"}))
+        pools = web_budgets.threads_for("/"), web_budgets._lookups
+        flood = asyncio.gather(
+            *(occupy(slots, f"10.0.0.{n % 20}") for slots in pools for n in range(1100)),
+            *(occupy(slots, f"10.0.1.{n}") for slots in pools for n in range(100)),
+            return_exceptions=True,
+        )
+        await asyncio.sleep(0)
+        response = await handler.get_response_async(request)
+        flood.cancel()
+        await asyncio.gather(flood, return_exceptions=True)
+        return response.status_code
+
+    monkeypatch.setattr(web_budgets, "database_sync_to_async", lambda function: find_user)
+    monkeypatch.setattr(web_budgets, "MAX_CACHED_OWNERS", 2)
+    monkeypatch.setattr(web_budgets, "OWNER_TTL_S", -1)
+    monkeypatch.setattr(web_budgets, "_owners", {})
+    monkeypatch.setattr(handler, "get_response", lambda request: HttpResponse())
+    assert asyncio.run(scenario()) == 200
+
+
 def test_unread_responses_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     handler, statuses, budget = RequestHandler(), [], FairBudget(400_000)
 
