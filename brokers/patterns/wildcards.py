@@ -21,11 +21,11 @@ def matches_parts(parts: Sequence[AnyStr], text: AnyStr) -> bool:
     """Return whether ``text`` consists of the literal ``parts``, with any text between them."""
     if len(parts) == 1:
         return text == parts[0]
-    first, *middle, last = parts
+    first, last = parts[0], parts[-1]
     position, end = len(first), len(text) - len(last)
     if position > end or not text.startswith(first) or not text.endswith(last):
         return False
-    for part in middle:
+    for part in parts[1:-1]:
         position = text.find(part, position, end)
         if position < 0:
             return False

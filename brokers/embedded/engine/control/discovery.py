@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Memb
 
 
 class MachineState(TypedDict, total=False):
-    """Either the state of a machine without data, or that of a member."""
+    """A discovery response: ``empty`` if the machine has no data yet, or ``member`` if it is in a cluster."""
 
     empty: EmptyMachine
     member: Member

@@ -20,6 +20,8 @@ from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
 from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.node import pacing
+from brokers.embedded.engine.node.cluster import snapshots
+from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.queues import dead_letters, delays
 from brokers.embedded.engine.node_process import Node
 from brokers.patterns.regex import Regex
@@ -313,6 +315,41 @@ def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None
             client = await broker.connect()
             client.send(declare("large", arguments={"list": [None] * 1000}))
             assert "too many values" in (await client.expect(m.ChannelClose)).reply_text
+
+    run(scenario)
+
+
+def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, node, stored = await broker.connect(), broker.node, []
+        await client.call(m.QueueDeclare("before", durable=True))
+        expected, store = node.service.metadata.snapshot(), Replication.snapshot
+
+        def record(replication: Replication, group: int, index: int, state: bytes, keep_from: int) -> None:
+            stored.append(state)
+            store(replication, group, index, state, keep_from)
+
+        monkeypatch.setattr(Replication, "snapshot", record)
+        monkeypatch.setattr(snapshots, "TIME_SLICE_S", 0)
+        with monkeypatch.context() as patch:
+            patch.setattr(snapshots, "METADATA_SNAPSHOT_ENTRIES", 1)
+            node.applier._snapshots.check(node.scheduler.now())
+        assert not stored
+        await client.call(m.QueueDelete("before"), m.QueueDeclare("after"))
+        await until(lambda: stored)
+        assert stored == [expected]
+
+    run(scenario)
+
+
+def test_the_arguments_of_a_binding_are_limited(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q"))
+        client.send(m.QueueBind("q", "amq.headers", arguments={"list": [1] * 300}))
+        assert "too many values" in (await client.expect(m.ChannelClose)).reply_text
 
     run(scenario)
 

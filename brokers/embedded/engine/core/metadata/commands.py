@@ -320,6 +320,7 @@ def delete_exchange(vhost: str, name: str, if_unused: bool = False) -> Command:
 
 def bind(binding: Binding, connection: str) -> Command:
     """Build a command that adds a binding. It is rejected for a queue exclusive to another connection."""
+    check_value_count(binding.arguments, MAX_ARGUMENT_VALUES, "the arguments of a binding")
     return {"op": "bind", "connection": connection, **fields_to_json(binding)}
 
 

@@ -8,6 +8,7 @@ adding a field changes the format.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
@@ -49,13 +50,16 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 
 
 def dump(state: MetadataState) -> bytes:
-    """Serialize the state."""
+    return b"".join(dump_in_parts(state))
+
+
+def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
+    """Serialize the state as it is now, one resource at a time. Later changes do not affect the parts."""
     value = {
         "format": state.format,
         "cluster": state.cluster,
         "next_group": state.next_group,
         "next_node": state.next_node,
-        "vhosts": [_dump_vhost(vhost) for vhost in state.vhosts.values()],
         "users": [_field_values(user) for user in state.users.values()],
         "permissions": [
             [user, vhost, *_field_values(granted)]
@@ -77,15 +81,34 @@ def dump(state: MetadataState) -> bytes:
         "global_parameters": state.global_parameters,
         "relocated_groups": sorted(state.relocated_groups),
     }
-    return to_compact_json(value).encode("ascii")
+    parts = _join_object(to_compact_json(value), {"vhosts": [*map(_dump_vhost, state.vhosts.values())]})
+    return (part.encode("ascii") for part in parts)
+
+
+def _join_object(fields: str, arrays: Mapping[str, Iterable[Iterable[str]]]) -> Iterator[str]:
+    """Yield the JSON object ``fields``, extended with ``arrays``, whose items are JSON text in parts."""
+    yield fields.removesuffix("}")
+    for name, items in arrays.items():
+        yield f',"{name}":['
+        for number, item in enumerate(items):
+            if number:
+                yield ","
+            yield from item
+        yield "]"
+    yield "}"
 
 
 def _field_values(instance: object) -> list[object]:
     return [*fields_to_json(instance).values()]
 
 
-def _dump_vhost(vhost: VHost) -> dict[str, object]:
-    return {
+def _dump_resources(resources: Iterable[object], first_field: int) -> Iterator[list[str]]:
+    # The tuple is built at once, and its items are immutable.
+    return ([to_compact_json(_field_values(item)[first_field:])] for item in tuple(resources))
+
+
+def _dump_vhost(vhost: VHost) -> Iterator[str]:
+    fields = {
         "name": vhost.name,
         "description": vhost.description,
         "tags": list(vhost.tags),
@@ -93,14 +116,15 @@ def _dump_vhost(vhost: VHost) -> dict[str, object]:
         "tracing": vhost.tracing,
         "default_queue_type": vhost.default_queue_type,
         "is_protected": vhost.is_protected,
-        "policies": [_field_values(policy) for policy in vhost.policies.values()],
-        "operator_policies": [_field_values(policy) for policy in vhost.operator_policies.values()],
-        "exchanges": [_field_values(exchange)[1:] for exchange in vhost.exchanges.values()],
-        "queues": [
-            _field_values(queue)[1:] for queue in (*vhost.queues.values(), *vhost.delay_queues.values())
-        ],
-        "bindings": [_field_values(binding)[1:] for binding in vhost.bindings],
     }
+    arrays = {
+        "policies": _dump_resources(vhost.policies.values(), 0),
+        "operator_policies": _dump_resources(vhost.operator_policies.values(), 0),
+        "exchanges": _dump_resources(vhost.exchanges.values(), 1),
+        "queues": _dump_resources((*vhost.queues.values(), *vhost.delay_queues.values()), 1),
+        "bindings": _dump_resources(vhost.bindings, 1),
+    }
+    return _join_object(to_compact_json(fields), arrays)
 
 
 def _load_policies(value: list[list[Any]]) -> dict[str, Policy]:

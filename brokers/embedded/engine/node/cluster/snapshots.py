@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Iterator
 
 from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
+from brokers.embedded.engine.core.metadata.snapshot import dump_in_parts
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
@@ -52,6 +54,8 @@ class Snapshots:
         self._metadata = metadata
         self._metadata_index = 0
         self._metadata_snapshot: int | None = None
+        self._metadata_dump: tuple[int, Iterator[bytes], bytearray] | None = None
+        """The index, the remaining parts and the serialized parts of a metadata snapshot in progress."""
         self._segment = 0
         self._segment_started_at = 0.0
         """The time at which the start of the newest log segment was noticed."""
@@ -78,9 +82,7 @@ class Snapshots:
         """Take the snapshots that are due, for one time slice. Called on every tick."""
         self._is_disk_low = is_disk_low
         self._replication.release()
-        interval = max(METADATA_SNAPSHOT_ENTRIES, len(self._metadata.state.by_group) // 2)
-        if self._metadata_index - (self._metadata_snapshot or 0) >= interval:
-            self.take_now(METADATA_GROUP)
+        self._continue_metadata_snapshot()
         segment = self._replication.log.synced[0]
         if segment != self._segment:
             # Otherwise the node has just started, and the segment is not actually new.
@@ -109,11 +111,27 @@ class Snapshots:
             if time.monotonic() >= deadline:
                 return
 
+    def _continue_metadata_snapshot(self) -> None:
+        """Serialize the metadata for one time slice, if a snapshot is due. Clients determine its size."""
+        if self._metadata_dump is None:
+            interval = max(METADATA_SNAPSHOT_ENTRIES, len(self._metadata.state.by_group) // 2)
+            if self._metadata_index - (self._metadata_snapshot or 0) < interval:
+                return
+            self._metadata_snapshot = self._metadata_index
+            self._metadata_dump = self._metadata_index, dump_in_parts(self._metadata.state), bytearray()
+        (index, parts, data), deadline = self._metadata_dump, time.monotonic() + TIME_SLICE_S
+        for part in parts:
+            data += part
+            if time.monotonic() >= deadline:
+                return
+        self._metadata_dump = None
+        self._replication.snapshot(METADATA_GROUP, index, bytes(data), index + 1)
+
     def take_now(self, group: int) -> None:
         """Take a snapshot of ``group`` even if it has no new entries, unless its state may be wrong."""
         replica, fences = self._queues.replicas.get(group), self._queues.fences
         if group == METADATA_GROUP:
-            self._metadata_snapshot = self._metadata_index
+            self._metadata_snapshot, self._metadata_dump = self._metadata_index, None
             dump = self._metadata.snapshot()
             self._replication.snapshot(METADATA_GROUP, self._metadata_index, dump, self._metadata_index + 1)
         elif isinstance(replica, DurableReplica) and fences.can_apply(group):
