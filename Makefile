@@ -101,8 +101,8 @@ test-integration test-extended: test-%: $(VENV)/.dev-installed $(ASSETS) $(TRANS
 	@sh requirements/debian.sh integration
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
-	@# These tests often wait for elections and timers, so they use more workers than cores.
-	@$(PYTEST) --tier $* -n $$(($(WORKERS) * 3 / 2)) $(PARALLEL) --durations=25 \
+	@# Integration tests often wait for elections and timers, so they use more workers than cores.
+	@$(PYTEST) --tier $* -n $(if $(filter integration,$*),$$(($(WORKERS) * 3 / 2)),$(WORKERS)) $(PARALLEL) --durations=25 \
 		--junitxml=reports/$*.xml $(PYTEST_ARGS)
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.

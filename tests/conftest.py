@@ -34,16 +34,16 @@ Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIME
 settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared machine")
 
-SHARED_FIXTURE_FOLDERS: Final = ("tests/peers/", "tests/cluster/conformance/")
-"""Folders whose tests share processes that are slow to start. Each folder runs on a single worker."""
+SINGLE_WORKER_FOLDERS: Final = ("tests/peers/", "tests/cluster/conformance/", "tests/containers/")
+"""Folders whose tests share processes that are slow to start, or overload a small machine if they run together."""
 SQLITE: Final = console.DATABASES["default"]["ENGINE"] == "django.db.backends.sqlite3"
 
 
 class Scheduling(LoadFileScheduling):
-    """Send each file, and each of the ``SHARED_FIXTURE_FOLDERS``, to one worker."""
+    """Send each file, and each of the ``SINGLE_WORKER_FOLDERS``, to one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return next(filter(nodeid.startswith, SHARED_FIXTURE_FOLDERS), super()._split_scope(nodeid))
+        return next(filter(nodeid.startswith, SINGLE_WORKER_FOLDERS), super()._split_scope(nodeid))
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduling | None:
