@@ -80,7 +80,7 @@ class InexactNumber(ValueError):
 
 
 def exact_float(number: str) -> float:
-    """Convert a JSON number that a user typed (``parse_float`` of ``json.loads``). Raises ``InexactNumber``."""
+    """Parse a float for ``json.loads(parse_float=...)``. Raise ``InexactNumber`` if it would be rounded."""
     value = float(number)
     try:
         is_exact = Decimal(repr(value)) == Decimal(number)

@@ -65,7 +65,7 @@ class ResponseSchema(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _use_plain_strings(cls, value: object) -> object:
-        """Convert translatable text, because Pydantic rejects non-UTF-8 bytes in a subclass of ``str``."""
+        """Convert ``str`` subclasses to plain ``str``: Pydantic rejects surrogate escapes in a subclass."""
         return map_strings(value, str.__str__)
 
     @classmethod

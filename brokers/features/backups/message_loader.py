@@ -13,7 +13,7 @@ from typing import Final
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.interfaces.content import MAX_POSITION, BatchPosition, Content, SourceKey
 from brokers.features.backups.manifest import SavedQueue
-from brokers.features.backups.parts import clip_blocks, group_blocks
+from brokers.features.backups.parts import batch_message_blocks, clip_blocks
 from brokers.features.backups.reader import BackupReader
 
 MAX_BATCH_BYTES: Final = 1 << 20
@@ -123,7 +123,7 @@ def _batches(
             serial = start.serial
             for part, blocks in _read_parts(backup, target.saved, start.part, reader):
                 batch_groups = list(
-                    group_blocks(
+                    batch_message_blocks(
                         clip_blocks(blocks, *target.position_range), MAX_BATCH_BYTES, max_batch_messages
                     )
                 )

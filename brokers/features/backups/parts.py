@@ -179,7 +179,7 @@ def clip_blocks(message_blocks: Iterable[MessageBlock], first: int, end: int) ->
             yield block
 
 
-def group_blocks(
+def batch_message_blocks(
     message_blocks: Iterable[MessageBlock], max_bytes: int, max_messages: int
 ) -> Iterator[list[MessageBlock]]:
     """Group consecutive message blocks into batches within both limits. Only ``max_messages`` splits a block."""

@@ -33,7 +33,7 @@ class Backlog(TypedDict, total=False):
 
 
 def analyze_backlog(values: Mapping[str, float], growth: float, at: float) -> Backlog:
-    """Analyze a queue with the metrics ``values`` at time ``at``, growing by ``growth`` per second."""
+    """Estimate a queue's rates, extra consumers needed and when it will be full. ``growth`` is in messages/s."""
     ready, wait = values.get("ready", 0.0), values.get("wait", MAX_WAIT_S)
     consume_rate = ready / wait if 0 < wait < MAX_WAIT_S else 0.0
     analysis = Backlog(inflow=growth + consume_rate, outflow=consume_rate, ready=int(ready))

@@ -132,7 +132,7 @@ class OutageTracker:
         self._recent.append(outage)
 
     def update_effects(self, at: float, queues: Mapping[QueueKey, Queue]) -> list[Outage]:
-        """Update and return the ongoing and recently ended outages."""
+        """Record the failed-over and leaderless queues of each ongoing or recent outage. Return the outages."""
         outages = self._recent
         self._recent = [
             tracked

@@ -58,7 +58,7 @@ class UserForm(forms.ModelForm):
 
 
 class UserFormView(FormView):
-    """Add or edit a user. POST saves the form, or runs the action in ``command``: sign-out, password or factor.
+    """Add or edit a user. A POST with ``command`` signs the user out, or resets their password or second factor.
 
     Re-authentication is required because this view can grant anyone access.
     """

@@ -426,7 +426,7 @@ class RabbitMQDeadLetters(DeadLetters):
 def _count_dead_lettered_again(returned: int, watched: int) -> tuple[int, int]:
     """Return how many redriven messages were dead-lettered again since the last check.
 
-    Also return the ``watched`` value, which the caller passes to the next check.
+    ``returned`` is the current total and ``watched`` encodes the previous one. Also return the next ``watched``.
     """
     return max(0, returned - max(0, watched - _RETURN_COUNT_OFFSET)), _RETURN_COUNT_OFFSET + returned
 

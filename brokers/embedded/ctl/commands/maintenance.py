@@ -12,7 +12,7 @@ from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
 from brokers.embedded.http_api.rabbitmq_terms import REPLICA_COLUMNS, replica_status
 
-_SINGLE_NODE: Final = "seems to be the only one in a single node cluster"
+_SINGLE_NODE_MESSAGE: Final = "seems to be the only one in a single node cluster"
 
 
 def _find_critical_groups(cli: Invocation) -> list[str]:
@@ -45,7 +45,7 @@ def check_if_node_is_quorum_critical(cli: Invocation) -> Message:
     name = cli.node.name
     cli.announce(f"Checking if node {name} is critical for quorum of any queues/streams ...")
     if _is_single_node(cli):
-        return check_passed(cli, f"Node {name} {_SINGLE_NODE}, the check does not apply")
+        return check_passed(cli, f"Node {name} {_SINGLE_NODE_MESSAGE}, the check does not apply")
     if critical := _find_critical_groups(cli):
         raise check_failed(
             cli,
@@ -64,7 +64,7 @@ def await_online_quorum_plus_one(cli: Invocation) -> None:
         f"for {cli.timeout_s} seconds..."
     )
     if _is_single_node(cli):
-        cli.announce(f"Target node {_SINGLE_NODE}, the command does not apply")
+        cli.announce(f"Target node {_SINGLE_NODE_MESSAGE}, the command does not apply")
         return
     cli.wait_until(
         lambda: not _find_critical_groups(cli),

@@ -163,7 +163,7 @@ class BackupApi(ManagementApi):
         readable = [run for first, end in old_runs for run in replica.state.readable(first, end)]
 
         def chunk(at: int, skip: int = 0, *, done: bool = False) -> api.BackupChunk:
-            gone = _count_below(old_runs, at) - _count_below(readable, at)
+            gone = _count_positions_below(old_runs, at) - _count_positions_below(readable, at)
             return {"data": b"".join(parts), "done": done, "at": at, "skip": skip, "gone": gone}
 
         parts: list[bytes] = []
@@ -295,7 +295,7 @@ def _slice_block(block: MessageBlock, offset: int, max_bytes: int) -> tuple[list
     return [(head + block.data)[offset : offset + max_bytes]], length
 
 
-def _count_below(ascending: list[tuple[int, int]], at: int) -> int:
+def _count_positions_below(ascending: list[tuple[int, int]], at: int) -> int:
     """Return how many message positions in the [first, end) ranges are below ``at``."""
     return sum(min(end, at) - first for first, end in takewhile(lambda run: run[0] < at, ascending))
 

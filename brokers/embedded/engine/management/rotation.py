@@ -218,9 +218,9 @@ class RotationApi(ManagementApi):
 
     async def _change(self, change: Callable[[ClusterConfig], None]) -> None:
         """Apply ``change`` to this machine's credential files and reload them, even if the caller disconnects."""
-        await asyncio.shield(self._change_and_reload(change))
+        await asyncio.shield(self._update_config_and_reload(change))
 
-    async def _change_and_reload(self, change: Callable[[ClusterConfig], None]) -> None:
+    async def _update_config_and_reload(self, change: Callable[[ClusterConfig], None]) -> None:
 
         def write() -> Callable[[], None]:
             with locked(self._folder / "members.lock"):

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.embedded.engine.core.raft.peers import ClaimSet
+from brokers.embedded.engine.core.raft.peers import LeadershipClaims
 from brokers.embedded.engine.core.raft.types import Membership, decode_membership
 
 
@@ -24,7 +24,7 @@ def test_node_cannot_be_both_voter_and_learner() -> None:
 
 
 def test_digest_is_independent_of_insertion_order() -> None:
-    first, second = ClaimSet(), ClaimSet()
+    first, second = LeadershipClaims(), LeadershipClaims()
     for group in range(100):
         first.add(group, group % 3)
     for group in reversed(range(100)):

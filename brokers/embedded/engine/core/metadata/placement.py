@@ -189,7 +189,7 @@ SLOW_WRITE_S: Final = 1.0
 """A disk is slow only if its median write latency is at least this long."""
 SLOW_FACTOR: Final = 8
 """A disk is slow only if its median latency is at least this multiple of the best node's maximum latency."""
-BUSY_WRITE_S: Final = 0.5
+BUSY_NODE_WRITE_LATENCY_S: Final = 0.5
 """A node with a longer recent write latency is busy. An election needs several sequential writes."""
 MIN_EXCLUSION_S: Final = 60.0
 """How long a node with a slow disk is excluded from leadership. Doubles each time it is slow again."""
@@ -228,7 +228,9 @@ class SlowDiskDetector:
 
     def busy_nodes(self, nodes: Iterable[int]) -> set[int]:
         """Return the nodes whose disks are too busy to persist an election quickly."""
-        return {node for node in nodes if self._latencies.get(node, (0.0, 0.0))[1] > BUSY_WRITE_S}
+        return {
+            node for node in nodes if self._latencies.get(node, (0.0, 0.0))[1] > BUSY_NODE_WRITE_LATENCY_S
+        }
 
     def slow_nodes(self, nodes: Iterable[int], now: float) -> set[int]:
         """Return the nodes that are excluded from leadership, starting new exclusions as needed."""

@@ -26,7 +26,7 @@ def hash_claim(group: int, term: int) -> int:
     return z ^ (z >> 31)
 
 
-class ClaimSet:
+class LeadershipClaims:
     """A set of ``(group, term)`` leadership claims, with a digest that is updated in constant time."""
 
     __slots__ = ("_terms", "digest")
@@ -87,9 +87,9 @@ class Peer:
         self.node = node
         self.boot = 0
         self.shared_group_count = 0
-        self.led_by_peer = ClaimSet()
+        self.led_by_peer = LeadershipClaims()
         self.unknown_groups: set[int] = set()
-        self.led_by_us = ClaimSet()
+        self.led_by_us = LeadershipClaims()
         self.is_alive = False
         self.last_heard_at = now
         self.is_responding = False

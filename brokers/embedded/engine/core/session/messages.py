@@ -325,9 +325,9 @@ class Resumed(NamedTuple):
 
 
 class Disconnected(NamedTuple):
-    """Client's node to queue leader: the node has dropped its open state, because it considers the queue crashed.
+    """Client's node to queue leader: the node has canceled its consumers and dropped its pending work.
 
-    That view can be outdated. A leader that still serves the queue starts a new handshake.
+    Sent when the node considers the queue crashed. A leader that still serves the queue starts a new handshake.
     """
 
     group: int
