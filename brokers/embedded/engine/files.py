@@ -35,7 +35,8 @@ def open_output(path: Path) -> Iterator[BinaryIO]:
             yield stream
         return
     with _replacing(Path(os.path.realpath(path)), 0o600) as file:
-        if previous:
+        # In a shared directory such as /tmp, another user may have created the file in order to read the output.
+        if previous and (previous.st_uid == os.geteuid() or not path.parent.stat().st_mode & stat.S_ISVTX):
             os.fchown(file.fileno(), previous.st_uid if os.geteuid() == 0 else -1, previous.st_gid)
             os.fchmod(file.fileno(), stat.S_IMODE(previous.st_mode))
         yield file

@@ -44,3 +44,15 @@ def test_named_pipe_is_not_replaced(tmp_path: Path) -> None:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as reader:
         write(path, "new")
         assert reader.read() == "new"
+
+
+def test_a_file_of_another_user_in_a_shared_directory_becomes_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "planted"
+    path.touch()
+    path.chmod(0o666)
+    tmp_path.chmod(0o1777)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    write(path, "secret")
+    assert path.stat().st_mode & 0o777 == 0o600
