@@ -39,7 +39,7 @@ def test_tied_policies_combine_to_the_strictest_behavior() -> None:
     assert settings.overflow is Overflow.DROP_HEAD
 
 
-@pytest.mark.parametrize("pattern", [r"^orders\z", r"\Qorders\E", "^[[:alpha:]]+$", r"^\p{L}", "(?<n>o)"])
+@pytest.mark.parametrize("pattern", [r"^\p{L}+$", r"\Qorders\E", "^[a-z]++$", r"^\p{L}", "(?>o)"])
 def test_a_pattern_that_only_pcre_understands_may_or_may_not_match(pattern: str) -> None:
     assert behavior(queue(), policy(pattern, {"max-length": 10})).settings.max_length == 10
     lenient = policy(pattern, {"max-length": 99}, 1)
