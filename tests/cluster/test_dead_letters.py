@@ -147,10 +147,13 @@ def test_republished_message_with_x_death_is_not_treated_as_a_cycle(cluster: Clu
     with channel_on(cluster, node) as channel:
         channel.queue_declare("waited", durable=True)
         headers = None
-        for count in (1, 2, 3):
+        for death_count in (1, 2, 3):
             publish(channel, "first wait", b"later", headers=headers)
             headers = get(channel, "waited")[1].headers
-            assert [latest_death["count"] for latest_death in headers["x-death"]] == [count, count]
+            assert [latest_death["count"] for latest_death in headers["x-death"]] == [
+                death_count,
+                death_count,
+            ]
 
 
 def test_dead_letter_cycle_is_broken_unless_it_includes_a_reject(cluster: Cluster) -> None:

@@ -32,7 +32,7 @@ REQUESTS = {
     "long policy name": ("PUT", f"policies/%2F/{LONG_NAME}", policy("a")),
     "long operator policy name": ("PUT", f"operator-policies/%2F/{LONG_NAME}", policy("a")),
     "long pattern": ("PUT", "policies/%2F/p", policy("a|" * 10_000)),
-    "wide ranges": ("PUT", "policies/%2F/p", policy("(?i)" + "(a|[ -\uffff]+)" * 20)),
+    "expensive pattern": ("PUT", "policies/%2F/p", policy("((a|b)*a){1000}")),
     "overflowing pattern": (
         "GET",
         "health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/a{99999999999}",
