@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.metadata.events import (
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.core.metadata.placement import FaultDomain
 from brokers.embedded.engine.core.metadata.sessions import Sessions
+from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.topology import (
     CONSOLE_VHOST,
     DEFAULT_VHOST,
@@ -69,6 +70,7 @@ class MetadataState:
         self.closed_connections: dict[str, None] = {}
         self.relocated_groups: set[int] = set()
         """Groups whose replica set has changed since they were created."""
+        self.site = Site()
 
         self.by_group: dict[int, QueueInfo] = {}
         self.replica_counts: Counter[int] = Counter()

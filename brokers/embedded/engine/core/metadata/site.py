@@ -1,0 +1,82 @@
+"""The replicated record of a cluster's role in a pair of sites. See docs/decisions/0121-standby-site.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
+
+SiteRole = Literal["primary", "draining", "demoted", "standby", "promoting", "fenced"]
+"""The role of a site. A cluster without a standby is a primary.
+
+- ``draining``: a switchover has stopped the deliveries, and waits for the last acks.
+- ``demoted``: a switchover has stopped the queues, and waits for the standby to take over.
+- ``promoting``: a forced promotion waits until the primary's lag limit has stopped it.
+- ``fenced``: a former primary that has learned of a higher epoch, and has not rejoined.
+"""
+
+ROLLBACK_VHOST: Final = "mqconsole.rollback"
+"""The virtual host in which a standby retains its queues if the primary has lost some of their messages."""
+LOCAL_VHOSTS: Final = frozenset({CONSOLE_VHOST, ROLLBACK_VHOST})
+"""The virtual hosts that belong to one site. They are not replicated, and work in every role."""
+STAGING_PREFIX: Final = "amq.staging."
+"""The name prefix of *staging queues* in ``CONSOLE_VHOST``. Each replaces a standby's queue once it is complete."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """This cluster's side of a pair of sites. Times are Unix milliseconds in cluster time."""
+
+    version: int = 0
+    """Incremented by each change of the role or the pair, which names the version that it expects."""
+    role: SiteRole = "primary"
+    epoch: int = 0
+    key: str = ""
+    """The secret with which the two sites authenticate each other. Empty if the cluster is not paired."""
+    invitation_key: str = ""
+    invitation_expires_at: int = 0
+    invitation_max_lag_s: float | None = None
+    own_addresses: tuple[str, ...] = ()
+    """The addresses at which the other site reaches this one, if they are not those of the nodes."""
+    other_name: str = ""
+    other_addresses: tuple[str, ...] = ()
+    max_lag_s: float | None = None
+    is_lag_enforced: bool = False
+    switchover: str = ""
+    """The ID of the switchover that has demoted this site, or that has promoted it."""
+    declined_switchover: str = ""
+    """The ID of a switchover that this standby will never complete, so that the primary may resume."""
+    synced_at: int = 0
+    """On a standby, every message that the primary confirmed before this time is stored. 0 before the first sync."""
+    clock_offset_ms: int = 0
+    """On a standby, the primary's time minus the system time."""
+    is_rehearsal: bool = False
+    """True for a temporary cluster that copies a standby once."""
+
+    @property
+    def is_writable(self) -> bool:
+        """True if the site changes its definitions and queues itself."""
+        return self.role in ("primary", "draining")
+
+    def is_read_only(self, queue: QueueInfo) -> bool:
+        """Return whether only the replication from the other site may change ``queue``."""
+        return is_staging(queue) or not (self.is_writable or queue.vhost in LOCAL_VHOSTS)
+
+    def refusal(self) -> str:
+        """Return the text with which a site that is not the primary refuses clients and changes."""
+        state = {
+            "draining": "is switching over to its standby",
+            "demoted": "is switching over to its standby",
+            "fenced": "is a former primary",
+        }.get(self.role, "is a standby")
+        return f"this site {state}; connect to the active site"
+
+
+def is_staging(queue: QueueInfo) -> bool:
+    return queue.vhost == CONSOLE_VHOST and queue.name.startswith(STAGING_PREFIX)
+
+
+def is_replicated(queue: QueueInfo) -> bool:
+    """Return whether a primary replicates ``queue`` to its standby."""
+    return queue.home is None and queue.vhost not in LOCAL_VHOSTS
