@@ -72,6 +72,16 @@ class TlsContexts:
 
 
 @lru_cache(maxsize=1)
+def unverified_client() -> ssl.SSLContext:
+    """Return a context that accepts any certificate, for a handshake in which the server proves a secret."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+@lru_cache(maxsize=1)
 def pinning_client(trusted: tuple[str, ...]) -> ssl.SSLContext:
     """Return a context for a client without a certificate, which connects only to the ``trusted`` servers."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -49,6 +49,9 @@ from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.embedded.engine.management.rotation import RotationApi
 from brokers.embedded.engine.management.salvage import SalvageApi
+from brokers.embedded.engine.management.standby.queues import StandbyQueues
+from brokers.embedded.engine.management.standby.roles import SiteApi
+from brokers.embedded.engine.management.standby.source import SourceApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
@@ -98,6 +101,7 @@ from brokers.embedded.engine.node.queues.scrub import Scrub
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase, Scheduler
+from brokers.embedded.engine.node.site_guard import SiteGuard
 from brokers.embedded.engine.storage.errors import LogFull
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from brokers.environment import env
@@ -190,7 +194,14 @@ class Node:
         )
         peers.trust(local.config.rotating_certificates())
         scheduler.on_tick(Phase.RAFT, lambda: replication.tick(scheduler.now()), peers.tick)
-        scheduler.on_tick(Phase.SLOW_CHECKS, lambda: clock.check(peers.links, not metadata.state.by_group))
+        scheduler.on_tick(
+            Phase.SLOW_CHECKS,
+            lambda: clock.check(
+                peers.links, not metadata.state.by_group, metadata.state.site.clock_offset_ms
+            ),
+        )
+        self.guard = SiteGuard(metadata)
+        scheduler.on_tick(Phase.LEASE, self.guard.tick)
         self.lease = lease = TopologyLease(
             me.id,
             send=lambda node, frame: peers.send(node, LEASE, [frame]),
@@ -209,7 +220,7 @@ class Node:
             run_with_token=lambda *call: self.console_tokens.run(*call),
         )
         return ClusterLayer(
-            local, scheduler, clock, metadata, replication, peers, directory, lease, self.calls
+            local, scheduler, clock, metadata, replication, peers, directory, lease, self.calls, self.guard
         )
 
     def _build_cluster_services(self, cluster: ClusterLayer) -> None:
@@ -236,7 +247,8 @@ class Node:
         connections: dict[Connection, str] = {}
         time_slice = TimeSlice(time.monotonic)
         scheduler.add_work_source(lambda: time_slice.deferred_count)
-        flow, input_memory = PublishFlowControl(self.lease.is_valid), InputMemory()
+        flow = PublishFlowControl(lambda: self.lease.is_valid() and not self.guard.is_lag_exceeded())
+        input_memory = InputMemory()
         revocation = Revocation(self.metadata, time_slice, connections)
         self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(
@@ -348,19 +360,23 @@ class Node:
         nodes = NodesApi(*layers, machines, self.draining, Balancer(cluster, self.queues, self.disks), view)
         scrub = Scrub(cluster, self.queues, self.replica_store, self.memberships)
         surplus = SurplusReplicas(cluster, self.queues, self.replica_store)
+        source, standby_queues = SourceApi(*layers, self.snapshots), StandbyQueues(*layers)
+        self.sites = sites = SiteApi(*layers, credentials, source, standby_queues)
         self.api = NodeApi(
-            *layers, machines, self.draining, view, nodes, scrub, surplus, request_shutdown, traffic
+            *layers, machines, self.draining, view, nodes, scrub, surplus, request_shutdown, traffic, sites
         )
         self.control = ControlServer(
             self.api,
             credentials.secrets,
             links=credentials.links,
-            lookup_secret=machines.lookup_invitation_secret,
+            lookup_secret=lambda hello: (
+                sites.lookup_secret(hello) or machines.lookup_invitation_secret(hello)
+            ),
         )
         attachments = AttachmentsApi(*layers, credentials)
         for api in (
             *(self.api, self._locator, self.repairs, self.disk_scan, machines),
-            *(attachments, nodes, scrub, surplus, traffic),
+            *(attachments, nodes, scrub, surplus, traffic, sites, source, standby_queues),
             AdminApi(*layers, view.connections),
             ArchiveApi(*layers, self.snapshots),
             AuthenticationApi(*layers),
@@ -409,7 +425,9 @@ class Node:
             self._tasks[-1].add_done_callback(self.scheduler.fail_on_error)
         self.scheduler.wake()
         await self.startup.join()
-        await self._definitions.run(self.calls.call)
+        await self.sites.contact_before_serving()
+        if self.metadata.state.site.is_writable:  # A standby has the definitions of its primary.
+            await self._definitions.run(self.calls.call)
         hosts = await self.listener.start()
         self.clock.in_use = True
         self.local.ready.set()

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from pathlib import Path
-from ssl import CERT_NONE, PROTOCOL_TLS_CLIENT, SSLContext, SSLSocket, TLSVersion
+from ssl import SSLContext, SSLSocket
 from typing import Any, Final, NamedTuple, Self
 
 from brokers.embedded.engine import machine_keys, resolver
@@ -169,11 +169,7 @@ class ControlClient:
 
         It skips certificate checks, because the handshake authenticates the server with ``secret``.
         """
-        context = SSLContext(PROTOCOL_TLS_CLIENT)
-        context.minimum_version = TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_mode = CERT_NONE
-        return cls([endpoint], secret, context, invitation)
+        return cls([endpoint], secret, machine_keys.unverified_client(), invitation)
 
     def send(
         self,

@@ -55,8 +55,16 @@ JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
 """The invitation ID that a client sends to authenticate with the join secret."""
 CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
 """The parameter with a console's fencing token. See ``management.console_host``."""
-JOIN_SECRET_METHODS: Final = (JOIN, DISCOVER, ATTACH)
-"""The methods that the join secret permits. Any other invitation permits only ``JOIN``."""
+SITE: Final = "site"
+SITE_INVITATION: Final = "site-invitation"
+"""The invitation IDs of the other site of a pair, and of a cluster that was invited to follow."""
+_COPY_METHODS: Final = ("site_definitions", "site_open", "site_read")
+INVITATION_METHODS: Final = {
+    JOIN_SECRET: (JOIN, DISCOVER, ATTACH),
+    SITE: (*_COPY_METHODS, "site_exchange", "site_poll", "site_timelines", "standby_switchover"),
+    SITE_INVITATION: (*_COPY_METHODS, "site_pair"),
+}
+"""The methods that each reusable credential permits. Any other invitation permits only ``JOIN``."""
 
 _READ_BYTES: Final = 256 * 1024
 
@@ -159,7 +167,7 @@ def encode(message: dict[str, Any]) -> bytes:
     Raises:
         ControlError: If the message exceeds a size limit or cannot be serialized as JSON.
     """
-    message, data = _split_data(message)
+    message, data = split_data(message)
     try:
         line = json.dumps(message, separators=(",", ":"), allow_nan=False).encode() + b"\n"
     except (TypeError, ValueError) as error:
@@ -191,7 +199,8 @@ def check_line_length(line: bytes) -> bytes:
     return line
 
 
-def _split_data(message: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+def split_data(message: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+    """Return ``message`` with the length of its binary data in place of that data, and the data."""
     for part in ("params", "result"):
         content = message.get(part)
         if isinstance(content, dict) and isinstance(data := content.get("data"), bytes):
@@ -296,6 +305,8 @@ class LineStream:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, max_line: int = MAX_LINE_BYTES
     ) -> None:
         self.buffer = LineBuffer(max_line)
+        self.read_timeout_s: float | None = None
+        """A read raises ``TimeoutError`` if no bytes arrive for this long."""
         self._reader = reader
         self._writer = writer
 
@@ -319,7 +330,8 @@ class LineStream:
         return message
 
     async def _read_more(self) -> None:
-        data = await self._reader.read(_READ_BYTES)
+        async with asyncio.timeout(self.read_timeout_s):
+            data = await self._reader.read(_READ_BYTES)
         if not data:
             raise EOFError("the other side closed the connection")
         self.buffer.feed(data)

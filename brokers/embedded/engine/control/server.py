@@ -16,9 +16,9 @@ from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import (
     ATTACH,
+    INVITATION_METHODS,
     JOIN,
-    JOIN_SECRET,
-    JOIN_SECRET_METHODS,
+    SITE,
     VERSION,
     WATCH,
     ControlError,
@@ -76,7 +76,7 @@ class ControlServer:
     Args:
         links: With TLS between machines, the certificates that clients must have.
         lookup_secret: Returns the secret of an invitation. An invited client may call only ``join``, and
-            one with the join secret only ``JOIN_SECRET_METHODS``.
+            one with a reusable credential only its ``INVITATION_METHODS``.
     """
 
     def __init__(
@@ -233,6 +233,8 @@ class ControlServer:
                 )
             admission.authenticated()
             self._credentials[session] = handshake.secret, stream.certificate
+        elif invitation == SITE:
+            admission.authenticated()  # A flood of connections must not displace the replication.
         slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         calls: set[asyncio.Task[None]] = set()
         try:
@@ -247,16 +249,14 @@ class ControlServer:
                     raise
                 if invitation is None:
                     check_trusted()
-                elif message.get("method") not in (
-                    JOIN_SECRET_METHODS if invitation == JOIN_SECRET else (JOIN,)
-                ):
-                    raise auth_failed("an invitation permits only joining the cluster")
+                elif message.get("method") not in INVITATION_METHODS.get(invitation, (JOIN,)):
+                    raise auth_failed("an invitation permits only joining the cluster, or replicating it")
                 elif (
-                    invitation == JOIN_SECRET
+                    invitation in INVITATION_METHODS
                     and self._lookup_secret(handshake.client_hello) != handshake.secret
                 ):
                     # Otherwise, an open connection would keep receiving the credentials that replace stolen ones.
-                    raise auth_failed("the join secret has changed since this connection was opened")
+                    raise auth_failed("the secret has changed since this connection was opened")
                 elif isinstance(message.get("params"), dict):
                     # Use the authenticated invitation, not one that the request claims.
                     message["params"]["invitation"] = invitation

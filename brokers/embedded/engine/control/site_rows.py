@@ -92,7 +92,7 @@ class SiteStatus:
 
 @dataclass(frozen=True, slots=True)
 class StrandedQueue:
-    """A queue of a former primary. Its unsettled messages from position ``first`` on never reached the other site."""
+    """A queue of a former primary. The other site never received its messages from position ``first`` on."""
 
     vhost: str
     name: str

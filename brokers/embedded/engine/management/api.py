@@ -19,6 +19,7 @@ from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.nodes import NodesApi
+from brokers.embedded.engine.management.standby.roles import SiteApi
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
 from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
@@ -33,6 +34,8 @@ from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
 RESTART_DELAY_S = 1.0
+SITE_PAUSE_S = 0.01
+"""The pause after each step of the site's coordinator, which itself waits for work."""
 
 _log = logging.getLogger(__name__)
 
@@ -52,6 +55,7 @@ class NodeApi(ManagementApi):
         surplus: SurplusReplicas,
         shutdown: Callable[[], None],
         traffic: TrafficApi,
+        sites: SiteApi,
     ) -> None:
         super().__init__(cluster, messaging)
         self._machines = machines
@@ -66,6 +70,7 @@ class NodeApi(ManagementApi):
         self._surplus = surplus
         self._shutdown = shutdown
         self._traffic = traffic
+        self._sites = sites
 
     async def call(self, method: str, params: Params) -> object:
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
@@ -83,6 +88,8 @@ class NodeApi(ManagementApi):
             tasks.create_task(_run_periodically(self._nodes.check, 0.5))
             tasks.create_task(_run_periodically(self._scrub.check, 0.5))
             tasks.create_task(_run_periodically(self._surplus.check, 2.0))
+            for work in (self._sites.keep_contact, self._sites.follow, self._sites.advance):
+                tasks.create_task(_run_periodically(work, SITE_PAUSE_S))
             if self._listener_config.tls is not None:
                 tasks.create_task(_run_periodically(self._listener_config.tls.reload, RELOAD_INTERVAL_S))
 
@@ -196,7 +203,10 @@ class NodeApi(ManagementApi):
     def on_json(self, node: int, data: bytes) -> None:
         """Dispatch a peer's JSON message: an RPC, a membership notice or a statistics report."""
         with self.view.budget.work():
-            message = json.loads(data)
+            line, _, binary_data = data.partition(b"\n")
+            message = json.loads(line)
+            if message.pop("bytes", None) is not None:
+                protocol.attach_data(message, binary_data)
             if self._calls.receive(node, message):
                 return
             if MEMBERS_KEY in message:

@@ -25,8 +25,6 @@ from brokers.embedded.engine.node.queues.replicas import QueueReplica
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.snapshots import Snapshots
 
-RETAIN_UNREAD_S = 600.0
-"""How long unread entries are retained after the archiver's last call."""
 MAX_STATE_BYTES = 40 << 20
 """Maximum size of a compressed state, so that it fits into one line of the control protocol."""
 
@@ -37,6 +35,7 @@ class ArchiveApi(ManagementApi):
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, snapshots: Snapshots) -> None:
         super().__init__(cluster, messaging)
         self._snapshots = snapshots
+        self._read_indexes: dict[int, int] = {}
 
     async def do_archive_heads(self, command: api.ArchiveHeads) -> api.Heads:
         read = command.read
@@ -46,10 +45,9 @@ class ArchiveApi(ManagementApi):
                 f"not {read!r:.200}"
             )
         replicas = self._queues.replicas
-        for group, index in zip(read[0::2], read[1::2], strict=True):
-            if (replica := replicas.get(group)) is not None:
-                replica.read_up_to = index
-        self._snapshots.retain_unread(self._scheduler.now() + RETAIN_UNREAD_S)
+        indexes = self._read_indexes | dict(zip(read[0::2], read[1::2], strict=True))
+        self._read_indexes = {group: index for group, index in indexes.items() if group in replicas}
+        self._snapshots.retain_unread("archiver", self._read_indexes, self._scheduler.now())
         multi = self._replication.multi
         heads = [
             (group, replica.term, replica.state.applied, replica.state.checksum)

@@ -38,6 +38,7 @@ class Component:
         self._directory = cluster.directory
         self._lease = cluster.lease
         self._calls = cluster.calls
+        self._guard = cluster.guard
         self._listener_config = messaging.listener_config
         self._sockets = messaging.sockets
         self._broker = messaging.broker

@@ -296,10 +296,12 @@ class ClusterRows(Component):
         has_removed = False
         for group in groups:
             # A higher group ID belongs to a queue whose declaration this node has not applied yet.
-            if group in state.by_group or group >= state.next_group:
+            if group >= state.next_group:
                 continue
-            self._reported.pop(group, None)
-            if group in self._listed_queues:
+            info = state.by_group.get(group)
+            if info is None:
+                self._reported.pop(group, None)
+            if group in self._listed_queues and not _is_row_of(info, self._listed_queues[group][1]):
                 _, row = self._listed_queues.pop(group)
                 del self._changed_at[group]
                 if not self._has_listed_successor(row):
@@ -373,7 +375,12 @@ class ClusterRows(Component):
         name, fences = self._directory.node_name, self._queues.fences
         fenced = fences.fenced_nodes(info.group)
         serving = names.difference(map(name, fenced))
-        if row is not None and row["leader"] in serving and self._still_leads(info.group, row):
+        if (
+            row is not None
+            and _is_row_of(info, row)
+            and row["leader"] in serving
+            and self._still_leads(info.group, row)
+        ):
             return row
         live_members = [node for node in info.members if node in live]
         state: QueueState = "electing" if len(live_members) > len(info.members) // 2 else "no-quorum"
@@ -508,6 +515,15 @@ class ClusterRows(Component):
                 yield change
             else:
                 await changed.wait()
+
+
+def _is_row_of(info: QueueInfo | None, row: Row) -> bool:
+    """Return whether ``row`` is still that of a queue: it exists, and a standby has not renamed it."""
+    return (
+        info is not None
+        and info.type != DELAY_QUEUE
+        and (row["vhost"], row["name"]) == (info.vhost, info.name)
+    )
 
 
 def _entries_after(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:

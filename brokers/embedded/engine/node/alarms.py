@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from brokers.embedded.engine.node.cluster.peers import REPLY
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
+from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
@@ -84,6 +85,7 @@ class Alarms:
         self._peers = cluster.peers
         self._replication = cluster.replication
         self._lease = cluster.lease
+        self._guard = cluster.guard
         self._queues = queues
         self._flow = flow
         self._input_memory = input_memory
@@ -203,6 +205,8 @@ class Alarms:
         self._cluster_alarms = cluster_alarms
         if cluster_alarms:
             return f"low on {' & '.join(sorted(cluster_alarms))}"
+        if self._guard.is_lag_exceeded():
+            return LAG_EXCEEDED
         if self._lease.is_valid() or not self._local.ready.is_set():
             self._lease_valid_at = self._scheduler.running_time()
         return (

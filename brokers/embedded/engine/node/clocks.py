@@ -76,6 +76,7 @@ class SteadyClock:
         self.peer_clocks = PeerClocks()
         self.in_use = False
         """True once timestamps may depend on this clock. It must not be stepped after that."""
+        self._offset_ms: int | None = None
         self._is_synchronized = False
         """True once the time was adopted from a peer whose clock is in use."""
         self._sync_marker = sync_marker
@@ -111,17 +112,23 @@ class SteadyClock:
             self._rebase(peer_time * NS_PER_MS, self._ticks(), 0)
             self._is_synchronized |= in_use
 
-    def check(self, peers: Iterable[int], is_cluster_empty: bool) -> None:
-        """Slew toward the median system clock of this node and ``peers``. Called about twice a second.
+    def system_time(self, peers: Iterable[int]) -> int:
+        """Return the median system time of this node and ``peers``, in Unix milliseconds."""
+        return int((self._wall_clock() + self.peer_clocks.median_skew(peers)) * 1000)
 
-        If ``is_cluster_empty``, nothing can expire, so the clock is stepped instead.
+    def check(self, peers: Iterable[int], is_cluster_empty: bool, offset_ms: int | None = None) -> None:
+        """Slew toward the ``system_time``. Called about twice a second.
+
+        If ``is_cluster_empty``, nothing can expire, so the clock is stepped instead. Nothing expires on a standby
+        either, whose messages have the primary's timestamps: it steps to each new ``offset_ms`` from its system
+        time.
         """
         ticks = self._ticks()
         now = self._time_at(ticks)
-        target = int((self._wall_clock() + self.peer_clocks.median_skew(peers)) * 1000) * NS_PER_MS
+        target = (self.system_time(peers) + (offset_ms or 0)) * NS_PER_MS
         # Until the clock is in use, this node's metadata may be incomplete.
-        if is_cluster_empty and self.in_use:
-            now = target
+        if self.in_use and (is_cluster_empty or offset_ms not in (None, self._offset_ms)):
+            now, self._offset_ms = target, offset_ms
         slew = (target - now) * RATE_SCALE // SLEW_PERIOD_NS
         self._rebase(now, ticks, max(-MAX_SLEW, min(MAX_SLEW, slew)))
         self._sync_marker.record(CLOCK_SLOT, self._boot, (now, ticks))

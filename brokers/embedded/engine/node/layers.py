@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.local_node import LocalNode
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.scheduler import Scheduler
+    from brokers.embedded.engine.node.site_guard import SiteGuard
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,7 @@ class ClusterLayer:
     directory: ClusterDirectory
     lease: TopologyLease
     calls: RpcDispatcher
+    guard: SiteGuard
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,5 +12,6 @@ from brokers.embedded.engine.control.api.cluster import *
 from brokers.embedded.engine.control.api.membership import *
 from brokers.embedded.engine.control.api.messages import *
 from brokers.embedded.engine.control.api.recovery import *
+from brokers.embedded.engine.control.api.replication import *
 from brokers.embedded.engine.control.api.standby import *
 from brokers.embedded.engine.control.api.topology import *

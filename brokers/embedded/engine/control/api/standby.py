@@ -1,4 +1,4 @@
-"""The standby site: the commands of operators, and the replication between the two sites."""
+"""The standby site."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MIN_MAX_LAG_S: Final = 2.0
 """The lowest lag limit. A lower one would block the primary whenever a node of the standby fails."""
 MaxLag = Annotated[float, Meta(ge=MIN_MAX_LAG_S, le=86_400)]
 Addresses = Annotated[Sequence[Annotated[str, Meta(max_length=300)]], Meta(max_length=16)]
-"""The ``host:port`` of cluster ports, or of a load balancer in front of them. Any one node serves the other site."""
+"""The ``host:port`` of cluster ports, or of a load balancer in front of them. One node is enough."""
 
 
 @declare("standby_status", "read")
@@ -57,6 +57,8 @@ class StandbySwitchover(Command[None]):
     """
 
     epoch: Natural
+    invitation: str | None = None
+    """Set by the node if the other site has forwarded the call."""
 
 
 @declare("standby_promote", "idempotent", timeout_s=COMMIT_TIMEOUT_S)

@@ -169,6 +169,19 @@ def delete_global_parameter(name: str) -> Command:
     return {"op": "delete_global_parameter", "name": name}
 
 
+# The standby site
+
+
+def change_site(version: int, changes: Mapping[str, object], *, if_empty: bool = False) -> Command:
+    """Build a command that changes fields of ``Site`` if it still has ``version``."""
+    return {"op": "change_site", "version": version, "changes": dict(changes), "if_empty": if_empty}
+
+
+def replicate(version: int, commands: Iterable[Command]) -> Command:
+    """Build a command that applies ``commands`` on a standby whose ``Site`` still has ``version``."""
+    return {"op": "replicate", "version": version, "commands": list(commands)}
+
+
 # Virtual hosts and users
 
 

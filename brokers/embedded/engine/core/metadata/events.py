@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.topology import Definition, NodeInfo, QueueInfo
 
 
@@ -33,7 +34,7 @@ class QueueCreated:
 
 @dataclass(frozen=True, slots=True)
 class QueueChanged:
-    """The replicas of a queue changed. Its Raft ``group`` is the same."""
+    """The replicas of a queue changed, or a standby has renamed it. Its Raft ``group`` is the same."""
 
     before: QueueInfo
     after: QueueInfo
@@ -111,6 +112,14 @@ class NodeRemoved:
     node: NodeInfo
 
 
+@dataclass(frozen=True, slots=True)
+class SiteChanged:
+    """The role of the site, or its pairing with another site, changed."""
+
+    before: Site
+    after: Site
+
+
 Event = (
     QueueCreated
     | QueueChanged
@@ -124,4 +133,5 @@ Event = (
     | PoliciesChanged
     | NodeChanged
     | NodeRemoved
+    | SiteChanged
 )

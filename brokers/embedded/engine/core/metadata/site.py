@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final, Literal
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal
 
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
 
@@ -22,6 +23,8 @@ LOCAL_VHOSTS: Final = frozenset({CONSOLE_VHOST, ROLLBACK_VHOST})
 """The virtual hosts that belong to one site. They are not replicated, and work in every role."""
 STAGING_PREFIX: Final = "amq.staging."
 """The name prefix of *staging queues* in ``CONSOLE_VHOST``. Each replaces a standby's queue once it is complete."""
+PROGRESS_FIELDS: Final = frozenset({"synced_at", "clock_offset_ms"})
+"""The fields of ``Site`` that a standby updates continuously. They do not change its version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +51,18 @@ class Site:
     declined_switchover: str = ""
     """The ID of a switchover that this standby will never complete, so that the primary may resume."""
     synced_at: int = 0
-    """On a standby, every message that the primary confirmed before this time is stored. 0 before the first sync."""
-    clock_offset_ms: int = 0
-    """On a standby, the primary's time minus the system time."""
+    """On a standby, all messages that were confirmed before this time are stored. 0 before the first sync."""
+    clock_offset_ms: int | None = None
+    """On a standby, the primary's time minus the system time, once it is measured."""
     is_rehearsal: bool = False
     """True for a temporary cluster that copies a standby once."""
+
+    def with_changes(self, changes: Mapping[str, Any]) -> Site:
+        """Return a copy with the fields in ``changes``, which are JSON values."""
+        values: dict[str, Any] = {
+            key: tuple(value) if isinstance(value, list) else value for key, value in changes.items()
+        }
+        return replace(self, **values)
 
     @property
     def is_writable(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict
 from typing import Any
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
@@ -27,6 +28,7 @@ from brokers.embedded.engine.core.metadata.events import (
     QueueCreated,
     QueueDeleted,
     Reason,
+    SiteChanged,
     TracingChanged,
     UserChanged,
     UserDeleted,
@@ -35,6 +37,7 @@ from brokers.embedded.engine.core.metadata.events import (
 )
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.sessions import Sessions
+from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import (
     Binding,
@@ -81,6 +84,8 @@ def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
         "global_parameters": state.global_parameters,
         "relocated_groups": sorted(state.relocated_groups),
     }
+    if state.site != Site():
+        value["site"] = asdict(state.site)
     parts = _join_object(to_compact_json(value), {"vhosts": [*map(_dump_vhost, state.vhosts.values())]})
     return (part.encode("ascii") for part in parts)
 
@@ -172,6 +177,7 @@ def _load(value: dict[str, Any]) -> MetadataState:
     state.sessions = Sessions.from_json(value["sessions"])
     state.closed_connections = dict.fromkeys(value["closed_connections"])
     state.relocated_groups = set(value["relocated_groups"])
+    state.site = state.site.with_changes(value.get("site", {}))
     return state
 
 
@@ -199,7 +205,10 @@ def diff_states(before: MetadataState, after: MetadataState) -> list[Event]:
 
     A snapshot does not record why a queue was deleted, so the reason is always ``Reason.DELETED``.
     """
-    events: list[Event] = [VHostDeleted(name) for name in before.vhosts if name not in after.vhosts]
+    events: list[Event] = (
+        [SiteChanged(before.site, after.site)] if before.site.version != after.site.version else []
+    )
+    events += [VHostDeleted(name) for name in before.vhosts if name not in after.vhosts]
     events += [VHostCreated(name) for name in after.vhosts if name not in before.vhosts]
     events += _queue_differences(before, after)
     events += [UserDeleted(name) for name in before.users if name not in after.users]

@@ -148,15 +148,31 @@ class MetadataState:
         self._index(after)
         return [QueueChanged(before, after)]
 
-    def remove_queue(self, queue: QueueInfo, reason: Reason) -> list[Event]:
+    def rename_queue(
+        self, before: QueueInfo, after: QueueInfo, *, has_successor: bool = False
+    ) -> list[Event]:
+        """Give a queue another name or vhost. For ``has_successor``, see ``remove_queue``."""
+        removed = self._release_name(before, has_successor)
+        self.vhosts[after.vhost].add_queue(after)
+        self._index(after)
+        return [*self.remove_delay_queues(self.vhosts[before.vhost], removed), QueueChanged(before, after)]
+
+    def remove_queue(self, queue: QueueInfo, reason: Reason, *, has_successor: bool = False) -> list[Event]:
+        """Remove a queue. With ``has_successor``, its bindings stay, and the caller must reuse its name."""
+        self.relocated_groups.discard(queue.group)
+        removed = self._release_name(queue, has_successor)
+        return [
+            *self.remove_delay_queues(self.vhosts[queue.vhost], removed),
+            QueueDeleted(queue, reason, removed),
+        ]
+
+    def _release_name(self, queue: QueueInfo, has_successor: bool) -> list[Definition]:
         vhost = self.vhosts[queue.vhost]
         self._unindex(queue)
-        self.relocated_groups.discard(queue.group)
         if queue.type == DELAY_QUEUE:
             del vhost.delay_queues[queue.name]
-            return [QueueDeleted(queue, reason)]
-        removed = vhost.remove_queue(queue.name)
-        return [*self.remove_delay_queues(vhost, removed), QueueDeleted(queue, reason, removed)]
+            return []
+        return [] if has_successor else vhost.remove_queue(queue.name)
 
     def remove_queues(self, queues: Iterable[QueueInfo], reason: Reason = Reason.DELETED) -> list[Event]:
         events: list[Event] = []

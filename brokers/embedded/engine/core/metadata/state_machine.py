@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.metadata.authorization import (
     UserAuthorizer,
     can_open_vhost,
 )
-from brokers.embedded.engine.core.metadata.changes import CHANGES, Change
+from brokers.embedded.engine.core.metadata.changes import CHANGES, Change, is_replicated_change
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import Event, NodeChanged, NodeRemoved
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
@@ -92,6 +92,8 @@ class Metadata:
         return result
 
     def _apply_change(self, change: Change, command: Command) -> Result:
+        if not self.state.site.is_writable and is_replicated_change(command):
+            return Result(errors.precondition_failed(self.state.site.refusal()))
         try:
             value, events = change(self.state, command)
         except AmqpError as error:

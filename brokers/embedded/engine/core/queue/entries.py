@@ -21,6 +21,8 @@ LOST = 0
 """A tombstone: disk damage has destroyed the entry (see ``salvage``)."""
 GATE = 12
 """See ``gate_record``."""
+REPLICATED, GAP, BASE, PROMOTE = range(13, 17)
+"""See ``standby_entries``."""
 PUBLISH_KINDS = (PUBLISH, KEYED)
 """The entry kinds that publish messages."""
 BULK_KINDS = (*PUBLISH_KINDS, MOVE, JOURNAL)
@@ -55,10 +57,12 @@ HIGH_PRIORITY_FLAG = 0x0002
 
 
 class EntryLost(LookupError):
-    """Raised on reading a log entry that was lost to disk damage (a tombstone). Its messages were settled."""
+    """Raised on reading settled messages from a tombstone, or from a gap in a standby's base snapshot."""
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"the settled messages in log entry {index} were lost to disk damage")
+        super().__init__(
+            f"the settled messages in log entry {index} were lost to disk damage or not replicated"
+        )
 
 
 class SettleOutcome(IntEnum):

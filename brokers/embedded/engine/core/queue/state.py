@@ -10,10 +10,11 @@ from __future__ import annotations
 import json
 from array import array
 from collections.abc import Iterable, Iterator
+from hashlib import sha256
 from typing import NamedTuple, TypeVar
 
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
-from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue import entries, standby_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
 from brokers.embedded.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, decode_gate
@@ -24,6 +25,13 @@ from brokers.embedded.engine.core.queue.positions import Location, PositionIndex
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
 from brokers.embedded.engine.core.queue.retention import LogSize, RetentionMarks
+from brokers.embedded.engine.core.queue.standby_entries import (
+    Cursor,
+    DeferredSettlements,
+    Promotion,
+    Replicated,
+)
+from brokers.embedded.engine.core.queue.timeline import MAX_TERM_STARTS, TermStart, Timeline
 
 VERSION = 4
 """The snapshot format version. Archives contain snapshots, so this version must stay readable."""
@@ -35,6 +43,21 @@ The one that published least recently is evicted.
 MAX_PRIORITY = 255
 MAX_REJECTED_BATCHES = 1024
 """Maximum number of partly rejected batches tracked per publishing node process. Far more than can be in flight."""
+_BASE_ATTRIBUTES = (
+    *(
+        "bytes",
+        "flags",
+        "origins",
+        "accepted_counts",
+        "watermark",
+        "redelivered_below",
+        "gate",
+        "counts",
+        "dying",
+    ),
+    *("retries", "published", "settled_total", "priorities", "keys", "term_starts", "is_new_term"),
+)
+"""The state that a standby takes from a base snapshot. The rest follows from the messages in its own log."""
 
 
 class Enqueued(NamedTuple):
@@ -185,6 +208,17 @@ class QueueState:
         """The deduplication keys."""
         self.groups: GroupIndex | None = None
         """The message group of each message, if the queue has a group header. Not replicated."""
+        self.term_starts: list[TermStart] = []
+        self.is_new_term = False
+        """True until the current term has a message. A standby follows the terms of its source."""
+        self.source: Cursor | None = None
+        """On a standby, how far the queue has applied the log of its source. See ``standby_entries``."""
+        self.deferred: list[DeferredSettlements] = []
+        self.promotion: Promotion | None = None
+
+    @property
+    def timeline(self) -> Timeline:
+        return Timeline(self.term_starts, self.next_position)
 
     @classmethod
     def from_arguments(cls, arguments: Arguments) -> QueueState:
@@ -206,6 +240,11 @@ class QueueState:
         """Apply a new leader's first entry: flag all possibly delivered messages as redelivered."""
         self.applied = index
         self.log.add(index, 0)
+        if self.source is None:
+            self._start_term()
+
+    def _start_term(self) -> None:
+        self.is_new_term = True
         self.redelivered_below = max(self.redelivered_below, min(self.watermark, self.next_position))
 
     def apply(self, index: int, payload: bytes) -> Applied:
@@ -214,7 +253,13 @@ class QueueState:
         self.log.add(index, len(payload))
         kind = payload[0]
         if kind in entries.PUBLISH_KINDS:
+            if self.source is not None:
+                self.source = self.source.after_publish(payload)
             return self._publish(index, payload)
+        return self._apply_change(index, payload)
+
+    def _apply_change(self, index: int, payload: bytes) -> Applied:
+        kind = payload[0]
         if kind == entries.SETTLE:
             outcome, body_bytes, runs = entries.decode_settle(payload)
             size, died = self._settle(runs, body_bytes)
@@ -247,7 +292,70 @@ class QueueState:
             return Closed(self.closed)
         if kind == entries.LOST:
             raise entries.EntryLost(index)
-        raise ValueError(f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?")
+        self._apply_standby_entry(index, payload)
+        return self.watermark
+
+    def _apply_standby_entry(self, index: int, payload: bytes) -> None:
+        kind = payload[0]
+        if kind == entries.REPLICATED:
+            self._replicate(index, Replicated.decode(payload))
+        elif kind == entries.GAP:
+            self._skip_to(index, standby_entries.decode_gap(payload))
+        elif kind == entries.BASE:
+            self.source, dump = standby_entries.decode_base(payload)
+            base = QueueState.load(dump)
+            for name in _BASE_ATTRIBUTES:
+                setattr(self, name, getattr(base, name))
+        elif kind == entries.PROMOTE:
+            self.source, self.deferred = None, []
+            self._start_term()
+            if payload[1]:  # The former primary may have delivered any of the messages.
+                self.redelivered_below = self.next_position
+            self.promotion = Promotion(index, self.checksum, self.digest())
+        else:
+            raise ValueError(
+                f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?"
+            )
+
+    def _replicate(self, index: int, entry: Replicated) -> None:
+        self.source, self.closed = entry.cursor, ""
+        for payload in entry.payloads:
+            if payload == standby_entries.TERM_START:
+                self._start_term()
+            elif payload[0] == entries.SETTLE:
+                _, body_bytes, runs = entries.decode_settle(payload)
+                standby_entries.defer(self.deferred, entry.defer_until, runs, body_bytes)
+                for run in runs:
+                    self.keys.release(*run)  # At once, or the next message with such a key would be dropped.
+            else:
+                self._apply_change(index, payload)
+        while self.deferred and self.deferred[0].index <= entry.release_through:
+            batch = self.deferred.pop(0)
+            self._settle(batch.positions.runs(), batch.body_bytes)
+
+    def _skip_to(self, index: int, end: int) -> None:
+        first = self.next_position
+        if self.messages:
+            self.index.append(first, index, end - first)  # Reading these positions raises ``EntryLost``.
+        else:
+            self.kept = end
+        self.settled.add(first, end)
+        self.published += end - first
+        self.next_position = end
+
+    def digest(self) -> str:
+        """Return a hash of the messages and their delivery state, which does not depend on the site's log."""
+        tables = [sorted(table.items()) for table in (self.counts, self.dying, self.retries)]
+        deferred = [batch.index for batch in self.deferred]
+        parts = [
+            self.term_starts[-1:],
+            self.next_position,
+            list(self.settled.runs()),
+            tables,
+            self.gate,
+            deferred,
+        ]
+        return sha256(json.dumps(parts).encode()).hexdigest()
 
     def _publish(self, index: int, payload: bytes) -> Enqueued | OutOfOrder:
         stamp, accepted, origin, serial, size, flags, body_bytes = entries.publish_head(payload)
@@ -267,6 +375,9 @@ class QueueState:
             body_bytes = sum(entries.EntryMessages(payload).body_sizes(0, accepted))
             self._record_rejection(origin, serial, accepted)
         if accepted:
+            if self.is_new_term:
+                self.is_new_term = False
+                self.term_starts = [*self.term_starts[1 - MAX_TERM_STARTS :], TermStart(base, origin, stamp)]
             self.index.append(base, index, accepted)
             self.marks.publish(base, len(payload), stamp)
             self.flags = self.flags | flags if self.messages else flags
@@ -456,6 +567,13 @@ class QueueState:
             "logged": self.log.total,
             "moved": self.moved.end,
             "priorities": None if self.priorities is None else self.priorities.max_priority,
+            "term_starts": self.term_starts,
+            "is_new_term": self.is_new_term,
+            "source": self.source,
+            "deferred": [
+                [batch.index, batch.body_bytes, list(batch.positions.runs())] for batch in self.deferred
+            ],
+            "promotion": self.promotion,
         }
         if self.priorities is not None and self.priorities.is_two_tier:
             head["two_tier"] = True
@@ -522,6 +640,17 @@ class QueueState:
         state.index = PositionIndex(index_ints)
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
+        if "source" in head:  # Older archives lack these keys.
+            state.term_starts, state.is_new_term = (
+                [*map(TermStart._make, head["term_starts"])],
+                head["is_new_term"],
+            )
+            state.source = head["source"] and Cursor(*head["source"])
+            state.promotion = head["promotion"] and Promotion(*head["promotion"])
+            state.deferred = [
+                DeferredSettlements(index, size, IntervalSet(0, runs))
+                for index, size, runs in head["deferred"]
+            ]
         state.marks = RetentionMarks.load(marks, head["marked"])
         state.log = LogSize.load(head["logged"], log)
         state.journals = JournalIndex.load(journals)

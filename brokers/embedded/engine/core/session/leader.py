@@ -138,6 +138,8 @@ class QueueLeader:
         unjournaled: Message events that no journal entry contains yet, or None if the queue has no journal.
     """
 
+    is_read_only: ClassVar[bool] = False
+    """See ``StandbyLeader``."""
     handlers: ClassVar[dict[type[m.Message], tuple[Callable[[QueueLeader], Any], Callable[..., None]]]] = {
         m.Publish: (attrgetter("publishes"), Publishes.on_publish),
         m.Settle: (attrgetter("settlements"), Settlements.on_settle),

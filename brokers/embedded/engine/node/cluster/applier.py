@@ -41,6 +41,7 @@ class Applier:
         self._replication = cluster.replication
         self._service = service
         self._lease = cluster.lease
+        self._guard = cluster.guard
         self._queues = messaging.queues
         self._snapshots = snapshots
         self._memberships = memberships
@@ -89,6 +90,7 @@ class Applier:
 
     def on_event(self, event: events.Event) -> None:
         self._broker.topology_changed(event)
+        self._guard.on_event(event)
         if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
             self._lease.record_route_addition()
         if isinstance(event, events.QueueCreated):
@@ -108,6 +110,10 @@ class Applier:
             self._queues.changed_groups.add(event.after.group)
             self._queues.stale_stats.add(event.after.group)
             self._memberships.queue_changed(event.before, event.after)
+            if (event.before.vhost, event.before.name) != (event.after.vhost, event.after.name):
+                self._lifecycle.queue_renamed(event.after)
+        elif isinstance(event, events.SiteChanged):
+            self._lifecycle.site_changed(event.before, event.after)
         elif isinstance(event, events.PoliciesChanged):
             vhost = self._metadata.state.vhosts.get(event.vhost)
             if vhost is not None:
@@ -120,6 +126,8 @@ class Applier:
         if not self._replication.multi.is_leader(METADATA_GROUP):
             return
         state = self._metadata.state
+        if vhost not in state.vhosts:  # A standby can create and delete it in one command.
+            return
         existing = state.vhosts[vhost].exchanges
         for exchange in (trace_exchange(vhost), event_exchange(state.default_vhost)):
             if exchange.vhost == vhost and exchange.name not in existing:

@@ -59,7 +59,7 @@ class PeerDispatcher:
             elif channel == RAFT:
                 self._replication.receive(node, frame, rest)
             elif channel == JSON:
-                self._on_json(node, frame)
+                self._on_json(node, frame + rest)
             elif channel == LEASE:
                 self._lease.receive(node, frame)
             elif channel == COMMAND:

@@ -26,6 +26,7 @@ from brokers.embedded.engine.control.protocol import (
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.commands import Command, performed_by
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -98,6 +99,7 @@ class RpcDispatcher:
                 protocol.UNKNOWN_METHOD, f"unknown method {method!r}; available methods: {available}"
             )
         check_call(self._metadata.state, method, params)
+        self._check_writable(api.COMMANDS[method], params)
         actor = params.get("actor")
         user = actor.get("user") if isinstance(actor, dict) else None
         calling_user.set(user if isinstance(user, str) else "")
@@ -109,6 +111,18 @@ class RpcDispatcher:
             raise to_control_error(error, protocol.BAD_PARAMS) from error
         except UnreadableRecord as error:
             raise protocol.conflict(str(error)) from error
+
+    def _check_writable(self, command: type[api.Command[Any]], params: Params) -> None:
+        """Raise ControlError ``conflict`` for a change in a virtual host that only the other site may change."""
+        site = self._metadata.state.site
+        # The commands that work in the console's virtual host only move and repair replicas.
+        is_change = (
+            command.effect != "read"
+            and issubclass(command, api.VhostCommand)
+            and not command.allows_console_vhost
+        )
+        if is_change and not site.is_writable and str(params.get("vhost")) not in LOCAL_VHOSTS:
+            raise protocol.conflict(site.refusal())
 
     async def call_node(
         self, node: int, command: api.Command[api.Result], timeout_s: float = CALL_TIMEOUT_S
@@ -150,11 +164,13 @@ class RpcDispatcher:
         finally:
             del self._pending[call_id]
 
-    async def call_all(self, command: api.Command[api.Result]) -> tuple[dict[int, api.Result], list[str]]:
+    async def call_all(
+        self, command: api.Command[api.Result], timeout_s: float = BROADCAST_TIMEOUT_S
+    ) -> tuple[dict[int, api.Result], list[str]]:
         """Call all reachable nodes. Return the results by node ID and the names of the peers that failed."""
         nodes = [self._local.me.id, *sorted(self._peers.links)]
         answers = await asyncio.gather(
-            *(self.call_node(node, command, BROADCAST_TIMEOUT_S) for node in nodes),
+            *(self.call_node(node, command, timeout_s) for node in nodes),
             return_exceptions=True,
         )
         results: dict[int, api.Result] = {}
@@ -219,7 +235,8 @@ class RpcDispatcher:
     def _send(self, node: int, message: dict[str, Any]) -> bool:
         # One lane per call, so that a large reply does not delay other calls.
         lane = message.get("call", message.get("reply"))
-        sent = self._peers.send(node, JSON, [json.dumps(message).encode()], ("call", lane))
+        message, data = protocol.split_data(message)
+        sent = self._peers.send(node, JSON, [json.dumps(message).encode() + b"\n", data], ("call", lane))
         self._peers.flush()
         return sent
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
 from brokers.embedded.engine.core.metadata.snapshot import dump_in_parts
@@ -32,6 +32,8 @@ SNAPSHOT_DELAY_S = 30.0
 """Maximum time that entries wait for a snapshot if no new segment starts."""
 LOW_DISK_SNAPSHOT_DELAY_S = 1.0
 """The delay during a disk alarm. A snapshot frees the space of settled messages."""
+RETAIN_UNREAD_S = 600.0
+"""How long unread entries are retained after the last call of the archiver or a standby."""
 MAX_LOG_FRACTION = 0.25
 """Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MIN_FREE_FRACTION = 0.1
@@ -59,18 +61,18 @@ class Snapshots:
         self._segment = 0
         self._segment_started_at = 0.0
         """The time at which the start of the newest log segment was noticed."""
-        self._retain_unread_until = 0.0
+        self._readers: dict[str, tuple[Mapping[int, int], float]] = {}
         self._is_disk_low = False
         self._index_runs = 0
         """The total length of the position indexes of all replicas."""
         self._count_runs_at = 0.0
 
-    def retain_unread(self, until: float) -> None:
-        """Retain the log entries that the archiver has not read (see ``management.archive``) until ``until``.
+    def retain_unread(self, reader: str, read_indexes: Mapping[int, int], now: float) -> None:
+        """Retain the entries after ``read_indexes`` (by group) that the archiver or a standby has yet to read.
 
-        They are not retained when the disk is low. The archiver must then start from a new base snapshot.
+        They are not retained when the disk is low. The reader must then start from a new base snapshot.
         """
-        self._retain_unread_until = until
+        self._readers[reader] = read_indexes, now + RETAIN_UNREAD_S
 
     def metadata_applied(self, index: int) -> None:
         """Record that the metadata has been applied up to ``index``."""
@@ -106,7 +108,7 @@ class Snapshots:
                 elif replica.wants_snapshot(now):
                     with self._queues.fences.guard(group):
                         self._take_snapshot(replica, now)
-                if replica.holds:
+                if replica.holds or replica.has_unread_entries:
                     pending[group] = now
             if time.monotonic() >= deadline:
                 return
@@ -148,14 +150,17 @@ class Snapshots:
             state.retain_from = held
         # Must precede the dump, so that the snapshot omits the messages that this releases.
         keep_from = state.keep_from()
-        if (
-            replica.read_up_to is not None
-            and now < self._retain_unread_until
-            and self._retention_factor() > 0.0
-        ):
-            # An archiver that is new or was away may be behind entries that were released long ago.
-            first_index = self._replication.multi.status(replica.group).first
-            keep_from = min(keep_from, max(first_index, replica.read_up_to + 1))
+        unread = [
+            indexes[replica.group] + 1
+            for indexes, until in self._readers.values()
+            if now < until and replica.group in indexes
+        ]
+        replica.has_unread_entries = (
+            min(unread, default=keep_from) < keep_from and self._retention_factor() > 0.0
+        )
+        if replica.has_unread_entries:
+            # A reader that is new or was away may be behind entries that were released long ago.
+            keep_from = min(keep_from, max(self._replication.multi.status(replica.group).first, min(unread)))
         self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
         replica.snapshot_index = state.applied
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):

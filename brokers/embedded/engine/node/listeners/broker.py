@@ -23,6 +23,7 @@ from brokers.embedded.engine.core.metadata.events import (
     UserDeleted,
     VHostDeleted,
 )
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.routing.traffic import PublishTraffic
@@ -201,7 +202,7 @@ class NodeBroker:
 
     def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
         try:
-            self._check_available()
+            self._check_available(vhost)
             check_not_console_vhost(connection.user, vhost)
             if vhost == CONSOLE_VHOST and vhost not in self._metadata.state.vhosts:
                 self._create_console_vhost(connection, done)
@@ -234,8 +235,10 @@ class NodeBroker:
 
         self.topology.await_lease(create)
 
-    def _check_available(self) -> None:
-        """Raise ``AmqpError`` 320 while this node is isolated or drained of its clients."""
+    def _check_available(self, vhost: str) -> None:
+        """Raise ``AmqpError`` 320 if this node is isolated or drained of its clients, or is not on the primary."""
+        if (site := self._metadata.state.site).role != "primary" and vhost not in LOCAL_VHOSTS:
+            raise errors.connection_forced(site.refusal())
         if self._isolation.is_isolated:
             raise errors.connection_forced(self._isolation.reason)
         node = self._metadata.state.nodes.get(self._me)
@@ -259,6 +262,10 @@ class NodeBroker:
         for connection in matching:
             connection.close_soon(reason)
         return len(matching)
+
+    def disconnect_applications(self, reason: str) -> None:
+        """Close the connections to all virtual hosts that the two sites share."""
+        self.disconnect(lambda connection: connection.vhost not in ("", *LOCAL_VHOSTS), reason)
 
     def closed(self, connection: Connection) -> None:
         if connection in self.registry.by_vhost.get(connection.vhost, ()):

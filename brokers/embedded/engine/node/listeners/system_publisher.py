@@ -49,8 +49,14 @@ class SystemPublisher:
         self._reported_vhosts: set[str] = set()
 
     def has_bindings(self, vhost: str) -> bool:
-        virtual_host = self._metadata.state.vhosts.get(vhost)
-        return virtual_host is not None and bool(virtual_host.bindings_from(self._exchange))
+        """Return whether a message could reach a queue. The queues of a standby get only the primary's messages."""
+        state = self._metadata.state
+        virtual_host = state.vhosts.get(vhost)
+        return (
+            virtual_host is not None
+            and bool(virtual_host.bindings_from(self._exchange))
+            and state.site.is_writable
+        )
 
     def publish(self, vhost: str, key: str, messages: Iterable[tuple[bytes, bytes]]) -> None:
         """Publish ``messages`` (header, body), which share one routing budget.

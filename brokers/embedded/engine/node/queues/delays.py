@@ -129,6 +129,8 @@ class DelayReleaser:
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
     ) -> bool:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
+        if self.leader is None or self.leader.is_read_only:
+            return False
         if not self._queues.can_route() or not self._queues.confirm_leadership(self._replica):
             return False
         now = self._replica.clock()

@@ -7,6 +7,7 @@ from functools import partial
 
 from brokers.embedded.engine.core.metadata import events
 from brokers.embedded.engine.core.metadata.policies import effective_policy, merge_policies
+from brokers.embedded.engine.core.metadata.site import Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.settings import resolve_settings
@@ -73,6 +74,23 @@ class QueueLifecycle:
         self._dead_letters.forget(info.group)
         self._sockets.cancel_consumers(self._queues.remove(info, reason))
         self._replication.remove_group(info.group)
+
+    def queue_renamed(self, info: QueueInfo) -> None:
+        """Give a queue that a standby has renamed the settings and the leader that its new name calls for."""
+        self._delays.remove(info.group)
+        self._queues.restart([info.group])
+        if info.type == DELAY_QUEUE:
+            self._delays.add(info.group)
+        self.reconfigure([info])
+
+    def site_changed(self, before: Site, after: Site) -> None:
+        """Disconnect the clients of a site that has stopped, and restart its queues in their new mode."""
+        if (before.is_writable, before.epoch) == (after.is_writable, after.epoch):
+            return
+        if not after.is_writable:
+            self._broker.disconnect_applications(after.refusal())
+        groups = [info.group for info in self._metadata.state.queues() if is_replicated(info)]
+        self._sockets.cancel_consumers(self._queues.restart(groups))
 
     def reconfigure(self, queues: Iterable[QueueInfo]) -> None:
         """Apply the current policies to queues, in time slices.

@@ -8,6 +8,7 @@ itself to every node with a ``Hello`` message.
 from __future__ import annotations
 
 import logging
+import secrets
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -19,11 +20,13 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
 from brokers.embedded.engine.core.queue.entries import EntryLost
 from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue.standby_entries import encode_promote
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
@@ -95,7 +98,10 @@ class Queues:
         self._peers = cluster.peers
         self._replication = cluster.replication
         self._lease = cluster.lease
+        self._guard = cluster.guard
         self._revocation = revocation
+        self._origin = self._local.boot
+        """The sender ID of new links."""
         self.clock = self._clock.now
         self.memory = memory
         self.entry_pool = memory.add_pool(ENTRY_POOL_BYTES)
@@ -187,7 +193,7 @@ class Queues:
             link = QueueLink(
                 info.group,
                 info.name,
-                self._local.boot,
+                self._origin,
                 self.publish_backlog,
                 send=self.send,
                 mark=self.schedule_flush,
@@ -205,6 +211,8 @@ class Queues:
         return link
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
+        if not self._guard.is_active() and consumer.channel.connection.vhost not in LOCAL_VHOSTS:
+            return False
         # Without a lease, this node may have missed a revocation that was reported as done.
         return self._lease.is_current() and self._revocation.admit_delivery(consumer)
 
@@ -431,6 +439,21 @@ class Queues:
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
         return link.on_queue_closed(lost) if link is not None else []
 
+    def restart(self, groups: Iterable[int]) -> list[ClientConsumer]:
+        """Restart the leaders and end the links of queues that have become read-only or writable.
+
+        Return the local consumers, which must be canceled.
+        """
+        # A queue ignores batch numbers that it has seen, also if it learned them from the other site.
+        self._origin = secrets.randbits(63)
+        consumers = []
+        for group in groups:
+            if (replica := self.replicas.get(group)) is not None and replica.leader is not None:
+                self._suspend(replica)
+            if (link := self.links.pop(group, None)) is not None:
+                consumers += link.on_queue_closed()
+        return consumers
+
     def _mark_changed(self, group: int) -> None:
         """Mark a queue's statistics as outdated, because this node may no longer lead it."""
         self.changed_groups.add(group)
@@ -464,8 +487,14 @@ class Queues:
         if settings is None:
             self._awaiting_metadata.add(replica.group)
             return
+        site, info = self._guard.site, self._metadata.state.by_group.get(replica.group)
+        is_read_only = not site.is_writable if info is None else site.is_read_only(info)
+        if replica.state.source is not None and not is_read_only:
+            replica.propose(encode_promote(is_forced=not site.switchover))
+            self._suspended.add(replica.group)  # The leader starts when that entry is applied.
+            return
         peers = () if replica.group in self._deferred_hellos else self._peers.links
-        leader = replica.become_leader(term, [self._me, *peers], settings)
+        leader = replica.become_leader(term, [self._me, *peers], settings, is_read_only=is_read_only)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.attachments.unreported_nodes = self._unreachable_nodes()
         leader.compactor.try_reserve = self.publish_backlog.try_reserve

@@ -14,6 +14,7 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.messages.table_values import Arguments
 from brokers.embedded.engine.core.queue.entries import (
+    GAP,
     JOURNAL,
     LOST,
     MOVE,
@@ -36,6 +37,7 @@ from brokers.embedded.engine.core.raft.records import (
 )
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.recorder import UnjournaledEvents
+from brokers.embedded.engine.core.session.standby_leader import StandbyLeader
 
 MAX_CACHED_ENTRIES = 16
 MAX_CACHED_BYTES = 16 << 20
@@ -101,8 +103,6 @@ class QueueReplica:
         """The first position that each reader needs, and the loop time at which that hold expires."""
         self.unjournaled: UnjournaledEvents | None = None
         """The message trace events that are not written to the log yet, or None if the queue records no traces."""
-        self.read_up_to: int | None = None
-        """The log index up to which the archiver has read."""
         self._cache: OrderedDict[int, EntryMessages] = OrderedDict()
         self._cached_bytes = 0
         self.pool = pool
@@ -194,13 +194,15 @@ class QueueReplica:
         end = min(high, low + SEARCH_BATCH_ENTRIES) + 1
         return range(low, end), end
 
-    def become_leader(self, term: int, nodes: Iterable[int], settings: QueueSettings) -> QueueLeader:
+    def become_leader(
+        self, term: int, nodes: Iterable[int], settings: QueueSettings, *, is_read_only: bool = False
+    ) -> QueueLeader:
         """Create and return the queue's leader for ``term``."""
         last_term, restarts = self._last_leadership
         self._last_leadership = (term, restarts + 1 if last_term == term else 0)
         self.term = term
         self.message_counts = MessageCounts()
-        self.leader = QueueLeader(
+        self.leader = (StandbyLeader if is_read_only else QueueLeader)(
             *(self.group, term, self.state, nodes, self.read, settings, self.clock()),
             restart_count=self._last_leadership[1],
             unjournaled=self.unjournaled,
@@ -240,6 +242,8 @@ class DurableReplica(QueueReplica):
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
         self.snapshot_index = state.applied
+        self.has_unread_entries = False
+        """True if the last snapshot retained entries only for the archiver or a standby."""
         self.logged_bytes = 0
         """The bytes of the entries applied since this process created the replica."""
         self._waiters: dict[int, list[Callable[[], None]]] = {}
@@ -250,7 +254,7 @@ class DurableReplica(QueueReplica):
 
     def _load(self, index: int) -> bytes:
         payload = self._log.read(self.group, index, index, 1 << 62)[0].payload
-        if payload[0] == LOST:
+        if payload[0] in (LOST, GAP):
             raise EntryLost(index)
         return payload
 
@@ -298,8 +302,12 @@ class DurableReplica(QueueReplica):
         self._notify_waiters()
 
     def wants_snapshot(self, now: float) -> bool:
-        """Return whether there are new entries, or a snapshot would free messages that a backup or replay held."""
-        return self.state.applied > self.snapshot_index or self.has_only_expired_holds(now)
+        """Return whether there are new entries, or a snapshot may free entries that were retained for a reader."""
+        return (
+            self.state.applied > self.snapshot_index
+            or self.has_unread_entries
+            or self.has_only_expired_holds(now)
+        )
 
 
 class SearchableLog(LogReader, Protocol):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 
-HASH_VERSION = 1
+HASH_VERSION = 2
 """Nodes compare hashes only if this matches. Increment it with every change to ``replicated_state``."""
 
 
@@ -87,6 +87,8 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "priorities": None if state.priorities is None else list(state.priorities.to_ints()),
         "keys": state.keys.to_ints().tolist(),
         "gate": list(state.gate),
+        "source": state.source,
+        "deferred": [(batch.index, list(batch.positions.runs())) for batch in state.deferred],
     }
 
 

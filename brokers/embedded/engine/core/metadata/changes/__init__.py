@@ -10,26 +10,16 @@ on different versions disagreed about those here, their states would diverge per
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
 
-from brokers.embedded.engine.core.metadata.changes import access, cluster, topology
+from brokers.embedded.engine.core.metadata.changes import access, cluster, standby, topology
+from brokers.embedded.engine.core.metadata.changes.standby import Change as Change
 from brokers.embedded.engine.core.metadata.commands import Command
-from brokers.embedded.engine.core.metadata.events import Event
-from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 
-Change = Callable[[MetadataState, Command], tuple[object, list[Event]]]
-
-CHANGES: Mapping[str, Change] = {
-    "bootstrap": cluster.bootstrap,
-    "raise_format": cluster.raise_format,
-    "add_node": cluster.add_node,
-    "remove_node": cluster.remove_node,
-    "give_up_nodes": cluster.give_up_nodes,
-    "node_started": cluster.node_started,
-    "node_gone": cluster.node_gone,
-    "node_lost": cluster.node_lost,
-    "set_drain": cluster.set_drain,
-    "set_automatic_balance": cluster.set_automatic_balance,
+_DEFINITION_CHANGES: Mapping[str, Change] = {
     "set_global_parameter": cluster.set_global_parameter,
     "delete_global_parameter": cluster.delete_global_parameter,
     "set_vhost": access.set_vhost,
@@ -52,6 +42,28 @@ CHANGES: Mapping[str, Change] = {
     "unbind": topology.unbind,
     "declare_queue": topology.declare_queue,
     "delete_queue": topology.delete_queue,
+}
+CHANGES: Mapping[str, Change] = {
+    "bootstrap": cluster.bootstrap,
+    "raise_format": cluster.raise_format,
+    "add_node": cluster.add_node,
+    "remove_node": cluster.remove_node,
+    "give_up_nodes": cluster.give_up_nodes,
+    "node_started": cluster.node_started,
+    "node_gone": cluster.node_gone,
+    "node_lost": cluster.node_lost,
+    "set_drain": cluster.set_drain,
+    "set_automatic_balance": cluster.set_automatic_balance,
     "delete_queues_of_connection": topology.delete_queues_of_connection,
     "set_replicas": topology.set_replicas,
+    "change_site": standby.change_site,
+    "replicate": partial(standby.replicate, _DEFINITION_CHANGES),
+    **_DEFINITION_CHANGES,
 }
+
+
+def is_replicated_change(command: Command) -> bool:
+    """Return whether ``command`` changes definitions that a standby takes only from its primary."""
+    if command.get("op") not in _DEFINITION_CHANGES or str(command.get("vhost")) in LOCAL_VHOSTS:
+        return False
+    return not (str(command["op"]).endswith("_global_parameter") and command.get("name") == CLUSTER_NAME)

@@ -1,0 +1,215 @@
+"""Calls between two sites, and between the nodes of one site on their behalf."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple, TypedDict
+
+from brokers.embedded.engine.control.api.backups import BackupChunk, BackupRead
+from brokers.embedded.engine.control.api.base import COMMIT_TIMEOUT_S, Command, Natural, QueueCommand, declare
+from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
+from brokers.embedded.engine.core.metadata.site_pair import SiteReport
+from brokers.embedded.engine.core.queue.standby_entries import Cursor, Promotion
+from brokers.embedded.engine.core.queue.timeline import Timeline
+
+SITE_TIMEOUT_S: Final = 10.0
+"""A call to the other site fails if that site sends nothing for this long."""
+
+
+@declare("site_pair", "write", timeout_s=SITE_TIMEOUT_S)
+class SitePair(Command[SiteReport]):
+    """Use the invitation: make the caller the standby, with the secret ``key``. A rehearsal changes nothing."""
+
+    report: SiteReport
+    key: str
+    max_lag_s: float | None
+    has_tls: bool
+
+
+@declare("site_exchange", "idempotent", timeout_s=SITE_TIMEOUT_S)
+class SiteExchange(Command[SiteReport]):
+    """Report the caller's role and epoch. Return those of this site after it has reacted to them."""
+
+    report: SiteReport
+
+
+class ReadPosition(NamedTuple):
+    """How far a standby has applied the log of ``group``. Without a ``checksum``, entries are only retained."""
+
+    group: int
+    index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
+    checksum: int | None
+    timeline: Timeline | None = None
+    """The last term of the standby's queue."""
+
+
+class SourceHead(NamedTuple):
+    """The end of a log that the standby has not reached, and the ``size`` of its entries in the poll's data.
+
+    ``can_continue`` is false if the entries after the ``ReadPosition`` are gone, or belong to another history.
+    """
+
+    group: int
+    index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
+    checksum: int
+    can_continue: bool
+    size: int
+    promotion: Promotion | None
+
+
+@dataclass(frozen=True, slots=True)
+class PollRequest:
+    """A poll of the logs. ``positions`` has only the changes since the round ``previous``, unless ``is_full``.
+
+    ``is_previous_acknowledged`` states that the standby has committed that the previous round was complete.
+    """
+
+    round: int
+    previous: int
+    is_previous_complete: bool
+    is_previous_acknowledged: bool
+    is_full: bool
+    positions: Sequence[ReadPosition]
+    max_bytes: int
+    progress: ReplicationProgress
+
+
+class NodePoll(TypedDict):
+    """A node's answer to a poll. ``groups`` are the queues that it leads, or None if they have not changed.
+
+    A queue in ``groups`` without an item in ``heads`` ends at its ``ReadPosition``. The metadata leader adds
+    ``definitions_version`` and ``next_group``.
+    """
+
+    node: int
+    needs_full_poll: bool
+    groups: list[int] | None
+    heads: list[SourceHead]
+    definitions_version: str
+    next_group: int
+
+
+class Poll(TypedDict):
+    """``report`` precedes the answers of the nodes. ``data`` has the entries of all heads, in order."""
+
+    report: SiteReport
+    nodes: list[NodePoll]
+    data: bytes
+
+
+@declare("site_poll", "read", timeout_s=SITE_TIMEOUT_S)
+class SitePoll(Command[Poll]):
+    """Return the new log entries of all replicated queues, if this site is the primary of ``epoch``."""
+
+    epoch: Natural
+    request: PollRequest
+
+
+class NodePollData(TypedDict):
+    poll: NodePoll
+    data: bytes
+
+
+@declare("site_poll_here", "read", "called node")
+class SitePollHere(Command[NodePollData]):
+    """Answer a poll for the queues that the node leads, and retain the unread entries of all its replicas."""
+
+    request: PollRequest
+
+
+class ReplicatedDefinitions(TypedDict):
+    """``data`` (zlib) has a line for each queue, an empty line, and a line for each definition."""
+
+    version: str
+    next_group: int
+    data: bytes
+
+
+@declare("site_definitions", "read", timeout_s=60)
+class SiteDefinitions(Command[ReplicatedDefinitions]):
+    """Return the definitions and the queues that a standby replicates, from the metadata leader."""
+
+
+class OpenedSource(TypedDict):
+    """``data`` is the queue's state, compressed with zlib."""
+
+    node: int
+    group: int
+    data: bytes
+
+
+@declare("site_open", "read", "queue leader", timeout_s=SITE_TIMEOUT_S)
+class SiteOpen(QueueCommand[OpenedSource]):
+    """Start a base snapshot: return the state of a queue, and retain its messages for two minutes."""
+
+
+@declare("site_read", "read", timeout_s=SITE_TIMEOUT_S)
+class SiteRead(Command[BackupChunk]):
+    """Read messages of a base snapshot from the ``node`` that opened it."""
+
+    node: Natural
+    read: BackupRead
+
+
+class QueueTimeline(NamedTuple):
+    group: int
+    vhost: str
+    name: str
+    is_delayed: bool
+    timeline: Timeline
+
+
+@declare("site_timelines", "read", timeout_s=SITE_TIMEOUT_S)
+class SiteTimelines(Command[list[QueueTimeline]]):
+    """Return the timeline of each durable queue that has a leader."""
+
+
+@declare("site_timelines_here", "read", "called node")
+class SiteTimelinesHere(Command[list[QueueTimeline]]):
+    """Return the timelines of the durable queues that the node leads."""
+
+
+@declare("site_count_here", "read", "called node")
+class SiteCountHere(Command[list[tuple[int, int]]]):
+    """For each ``[group, position]`` that the node leads, count the unsettled messages from that position on."""
+
+    firsts: Sequence[tuple[int, int]]
+
+
+class StandbyPosition(NamedTuple):
+    """The state of a standby's queue. It ``is_blank`` if it has no source and no history."""
+
+    group: int
+    cursor: Cursor | None
+    timeline: Timeline
+    """Only the last term."""
+    is_blank: bool
+    has_deferred: bool
+
+
+class StandbyAppend(NamedTuple):
+    """Log entries of ``sizes``, for a queue that is still at ``expected`` and, if one is given, has ``digest``."""
+
+    group: int
+    expected: StandbyPosition | None = None
+    sizes: Sequence[int] = ()
+    digest: str = ""
+
+
+@declare("site_append_here", "idempotent", "called node", timeout_s=COMMIT_TIMEOUT_S)
+class SiteAppendHere(Command[list[StandbyPosition]]):
+    """Append ``data`` to read-only queues. Return the positions of those that the node leads, after the commit."""
+
+    appends: Sequence[StandbyAppend]
+    data: bytes
+
+
+@declare("site_drain_here", "idempotent", "called node")
+class SiteDrainHere(Command[None]):
+    """For a switchover, wait briefly for the clients' acks, disconnect the clients, and commit their acks."""
+
+
+@declare("site_status_here", "read", "called node")
+class SiteStatusHere(Command[SiteStatus]):
+    """Return the node's own view of the site. That of the metadata leader is the most complete."""

@@ -1,0 +1,128 @@
+"""Metadata commands for the role of a site, and for the definitions and queues that a standby replicates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata.changes.access import create_vhost
+from brokers.embedded.engine.core.metadata.changes.fields import get_bool, get_int, get_mapping, get_str
+from brokers.embedded.engine.core.metadata.changes.topology import place_replicas
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import Event, Reason, SiteChanged
+from brokers.embedded.engine.core.metadata.site import (
+    LOCAL_VHOSTS,
+    PROGRESS_FIELDS,
+    ROLLBACK_VHOST,
+    is_replicated,
+    is_staging,
+)
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+
+Change = Callable[[MetadataState, Command], tuple[object, list[Event]]]
+
+MAX_NAME_BYTES = 255
+
+
+def change_site(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Change fields of the site's record. Rejected (406) if its role or pair has changed since ``version``."""
+    before, changes = state.site, get_mapping(command, "changes")
+    _check_version(state, command)
+    if command.get("if_empty") and any(map(is_replicated, state.queues())):
+        raise errors.precondition_failed(
+            "the cluster has durable queues; only an empty cluster can be a standby"
+        )
+    if changes.keys() <= PROGRESS_FIELDS:
+        state.site = before.with_changes(changes)
+        return None, []
+    state.site = after = before.with_changes({**changes, "version": before.version + 1})
+    events: list[Event] = [SiteChanged(before, after)]
+    if after.is_writable and not before.is_writable:
+        events += state.remove_queues(filter(is_staging, _sorted_queues(state)))
+    elif before.is_writable and not after.is_writable:
+        transient = (q for q in _sorted_queues(state) if q.home is not None and q.vhost not in LOCAL_VHOSTS)
+        events += state.remove_queues(transient, Reason.NODE_GONE)
+    return None, events
+
+
+def _sorted_queues(state: MetadataState) -> list[QueueInfo]:
+    """Return the queues in an order that does not depend on whether the state was restored from a snapshot."""
+    return [state.by_group[group] for group in sorted(state.by_group)]
+
+
+def _check_version(state: MetadataState, command: Command) -> None:
+    if get_int(command, "version") != state.site.version:
+        raise errors.precondition_failed(
+            f"the site has changed in the meantime, and is now {state.site.role} in epoch {state.site.epoch}; "
+            "check its status and try again"
+        )
+
+
+def replicate(
+    changes: Mapping[str, Change], state: MetadataState, command: Command
+) -> tuple[object, list[Event]]:
+    """Apply ``commands`` on a standby in one step. The result lists the errors of those that were rejected."""
+    _check_version(state, command)
+    commands = command.get("commands")
+    if state.site.role != "standby" or not isinstance(commands, list):
+        raise ValueError(f"only a standby replicates a list of commands, but the site is {state.site.role}")
+    events: list[Event] = []
+    failures = []
+    for inner in commands:
+        try:
+            events += (_QUEUE_CHANGES.get(inner["op"]) or changes[inner["op"]])(state, inner)[1]
+        except (AmqpError, ValueError) as error:
+            failures.append(f"{inner['op']}: {error.text if isinstance(error, AmqpError) else error}")
+    return {"failures": failures}, events
+
+
+def _add_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Create a queue unless it exists. The limits of its vhost do not apply: the primary has admitted it."""
+    vhost, name, type_ = get_str(command, "vhost"), get_str(command, "name"), get_str(command, "type")
+    arguments = arguments_from_json(command.get("arguments"))
+    replicas = place_replicas(state, get_mapping(command, "place"))
+    events = _ensure_local_vhost(state, vhost)
+    if name not in state.vhost(vhost).queues:
+        queue = QueueInfo(vhost, name, True, False, None, arguments, state.next_group, replicas, type=type_)
+        state.next_group += 1
+        events += state.add_queue(queue)
+    return None, events
+
+
+def _ensure_local_vhost(state: MetadataState, name: str) -> list[Event]:
+    return create_vhost(state, name) if name in LOCAL_VHOSTS and name not in state.vhosts else []
+
+
+def _retire_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    """Remove the queue ``group``, and give its name and bindings to the staging queue ``successor``, if any.
+
+    With ``is_rolled_back``, the queue is moved to ``ROLLBACK_VHOST`` instead of being deleted.
+    """
+    queue, successor = (
+        state.by_group.get(get_int(command, "group")),
+        state.by_group.get(get_int(command, "successor")),
+    )
+    if queue is None or (successor is None and get_int(command, "successor")):
+        raise ValueError("a queue was deleted in the meantime")
+    type_, is_rolled_back = get_str(command, "type"), get_bool(command, "is_rolled_back")
+    retained_name = f"{queue.group}.{queue.name}".encode("utf-8", "surrogateescape")[:MAX_NAME_BYTES]
+    events = _ensure_local_vhost(state, ROLLBACK_VHOST) if is_rolled_back else []
+    retained = replace(
+        queue, vhost=ROLLBACK_VHOST, name=retained_name.decode(errors="ignore"), type="classic", arguments={}
+    )
+    if is_rolled_back:
+        events += state.rename_queue(queue, retained, has_successor=successor is not None)
+    else:
+        events += state.remove_queue(queue, Reason.DELETED, has_successor=successor is not None)
+    if successor is not None:
+        events += state.rename_queue(
+            successor, replace(successor, vhost=queue.vhost, name=queue.name, type=type_)
+        )
+    return None, events
+
+
+_QUEUE_CHANGES: Mapping[str, Change] = {"add_queue": _add_queue, "retire_queue": _retire_queue}

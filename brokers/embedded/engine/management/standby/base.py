@@ -1,0 +1,101 @@
+"""The base class of the components that talk to the other site."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from typing import Final, TypeVar
+
+from brokers.embedded.engine.control.protocol import no_quorum
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.site import Site, is_replicated
+from brokers.embedded.engine.core.metadata.site_pair import SiteReport
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.hosts import host_and_port
+from brokers.embedded.engine.management.base import ManagementApi
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+
+ITEMS_PER_TURN: Final = 250
+BARRIER_TIMEOUT_S: Final = 5.0
+
+Item = TypeVar("Item")
+
+
+async def in_turns(items: Iterable[Item]) -> AsyncIterator[Item]:
+    """Yield ``items``, and let the event loop run in between, because there may be a million."""
+    for count, item in enumerate(items, 1):
+        yield item
+        if not count % ITEMS_PER_TURN:
+            await asyncio.sleep(0)
+
+
+class SiteComponent(ManagementApi):
+    @property
+    def _site(self) -> Site:
+        return self._state.site
+
+    @property
+    def _is_coordinator(self) -> bool:
+        """True if this node leads the metadata. That node acts for its site."""
+        multi = self._replication.multi
+        return (
+            multi.is_leader(METADATA_GROUP)
+            and multi.has_applied_own_term(METADATA_GROUP)
+            and self._lease.is_valid()
+        )
+
+    def _require_lease(self) -> None:
+        """Fail at once without current metadata, so that the other site tries another node."""
+        if not self._lease.is_valid():
+            raise no_quorum(f"{self._local.me.name} cannot reach a majority of its site")
+
+    async def _change_site(self, site: Site, changes: dict[str, object]) -> None:
+        """Commit ``changes``. Raise ControlError ``conflict`` if the record has changed since ``site``."""
+        if changes:
+            await self._committer.commit(commands.change_site(site.version, changes))
+
+    async def _confirmed_leaders(self, *, is_local: bool) -> AsyncIterator[tuple[QueueReplica, QueueInfo]]:
+        """Yield the durable queues whose replica on this node has every confirmed message.
+
+        Without ``is_local``, leave out the virtual hosts that belong to this site.
+        """
+        async for replica in in_turns(
+            [replica for replica in self._queues.replicas.values() if replica.leader]
+        ):
+            info = self._state.by_group.get(replica.group)
+            # Without a lease, this node may not know that its site has stopped, and may append further entries.
+            if info is None or info.home is not None or not self._lease.is_current():
+                continue
+            if (is_local or is_replicated(info)) and self._queues.confirm_leadership(replica):
+                yield replica, info
+
+    def _addresses(self, configured: Iterable[str]) -> tuple[str, ...]:
+        return tuple(configured) or tuple(
+            host_and_port(node.host, node.peer) for node in self._local.config.nodes
+        )
+
+    async def _report(self) -> SiteReport:
+        """Describe this site. It is reported as stopped only when none of its nodes can serve any more."""
+        site, state = self._site, self._state
+        if site.role in ("demoted", "fenced"):
+            barrier = asyncio.Event()
+            self._lease.await_barrier(barrier.set)
+            try:
+                async with asyncio.timeout(BARRIER_TIMEOUT_S):
+                    await barrier.wait()
+            except TimeoutError:
+                raise no_quorum(f"{self._local.me.name} cannot confirm that all nodes have stopped") from None
+        return SiteReport(
+            state.cluster,
+            state.cluster_name(self._local.cluster_name),
+            state.format,
+            self._clock.now(),
+            self._addresses(site.own_addresses),
+            site.role,
+            site.epoch,
+            site.max_lag_s,
+            site.is_lag_enforced,
+            site.switchover,
+            site.declined_switchover,
+        )

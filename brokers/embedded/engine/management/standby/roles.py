@@ -1,0 +1,502 @@
+"""The commands that pair two sites and change their roles, and the coordinator's work that completes them.
+
+Every step is one compare-and-set of the site's record. Whichever node leads the metadata continues from that
+record, so no step depends on the process or the operator that started it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.join_secret import check_presented_certificate
+from brokers.embedded.engine.control.protocol import (
+    SITE,
+    SITE_INVITATION,
+    ControlError,
+    auth_failed,
+    bad_params,
+    conflict,
+    no_quorum,
+)
+from brokers.embedded.engine.control.site_rows import (
+    OtherSite,
+    ReplicationProgress,
+    SiteStatus,
+    StrandedQueue,
+)
+from brokers.embedded.engine.core.metadata import commands, site_pair
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST, Site, is_replicated
+from brokers.embedded.engine.core.metadata.site_pair import SOURCE_ROLES, SiteReport
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.hosts import host_and_port
+from brokers.embedded.engine.management.standby.base import SiteComponent
+from brokers.embedded.engine.management.standby.follower import (
+    CLOCK_TOLERANCE_MS,
+    Follower,
+    promotion_blocker,
+)
+from brokers.embedded.engine.management.standby.link import SiteLink, parse_address
+from brokers.embedded.engine.management.standby.queues import StandbyQueues
+from brokers.embedded.engine.management.standby.source import SourceApi
+from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S
+from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.local_node import Credentials
+from brokers.embedded.engine.node.scheduler import TICK_S
+from brokers.embedded.engine.node.site_guard import monotonic_s
+
+REHEARSAL_TTL_S: Final = 86_400.0
+"""The lifetime of a rehearsal's invitation, which is its credential for the whole copy."""
+CONTACT_INTERVAL_S: Final = 0.5
+CONNECTED_WITHIN_S: Final = 3.0
+"""The other site counts as connected for this long after it has answered."""
+STARTUP_CONTACT_TIMEOUT_S: Final = 2.0
+STEP_INTERVAL_S: Final = 0.1
+MAX_SWITCHOVER_LAG_S: Final = 5.0
+"""A switchover starts only below this recovery point, because clients wait while the standby catches up."""
+ACK_GRACE_S: Final = 1.0
+"""How long a switchover waits for consumers to ack their messages, and then for those acks to commit."""
+
+_log = logging.getLogger(__name__)
+
+
+class SiteApi(SiteComponent):
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        messaging: MessagingLayer,
+        credentials: Credentials,
+        source: SourceApi,
+        queues: StandbyQueues,
+    ) -> None:
+        super().__init__(cluster, messaging)
+        self._credentials = credentials
+        self._source = source
+        self._standby_queues = queues
+        self._new_follower: Callable[[], Follower] = lambda: Follower(cluster, messaging, self._link, queues)
+        self._follower: Follower | None = None
+        self._site_link: SiteLink | None = None
+        self._contact: tuple[SiteReport, float] | None = None
+        """The other site's last report, and its time (``monotonic_s``)."""
+        self._contact_problem = ""
+
+    # -- contact --------------------------------------------------------------------------------------
+
+    def lookup_secret(self, hello: dict[str, Any]) -> bytes | None:
+        """Return the secret with which the other site must authenticate. See ``auth.SecretLookup``."""
+        site, links, credential = self._site, self._credentials.links, hello.get("invitation")
+        if credential not in (SITE, SITE_INVITATION):
+            return None
+        if links is not None:
+            check_presented_certificate(hello, links.own_certificate)
+        if credential == SITE and (not site.key or site.is_rehearsal):
+            raise auth_failed("this cluster has no standby; pair the sites again with a new invitation")
+        if credential == SITE_INVITATION and not (
+            site.invitation_key and self._clock.now() < site.invitation_expires_at
+        ):
+            raise auth_failed("this invitation was already used or has expired; create a new one")
+        return (site.key if credential == SITE else site.invitation_key).encode()
+
+    def _link(self) -> SiteLink:
+        site = self._site
+        settings = site.other_addresses, SITE_INVITATION if site.is_rehearsal else SITE, site.key
+        if self._site_link is None or self._site_link.settings != settings:
+            if self._site_link is not None:
+                self._site_link.close()
+            self._site_link = SiteLink(*settings, has_tls=self._credentials.links is not None)
+        return self._site_link
+
+    async def _exchange(self) -> SiteReport:
+        """Exchange reports with the other site, and return its report. Raises ControlError."""
+        if not self._site.key or self._site.is_rehearsal:
+            raise conflict("this cluster has no other site; run 'mqconsole standby invite' to add a standby")
+        report = await self._link().send(api.SiteExchange(await self._report()))
+        await self._react(report)
+        return report
+
+    async def do_site_exchange(self, command: api.SiteExchange) -> SiteReport:
+        self._require_lease()
+        await self._react(command.report)
+        return await self._report()
+
+    async def _react(self, report: SiteReport) -> None:
+        if report.cluster == self._state.cluster:
+            raise conflict("the address of the other site leads to this cluster, or to a copy of its data")
+        self._contact = report, monotonic_s()
+        is_acknowledged = monotonic_s() - self._guard.acknowledged_at < api.MIN_MAX_LAG_S / 2
+        react = partial(
+            site_pair.react, cluster=self._state.cluster, other=report, is_acknowledged=is_acknowledged
+        )
+        while (site := self._site).key and (changes := react(site)):
+            try:
+                await self._change_site(site, changes)
+            except ControlError:
+                if self._site.version == site.version:
+                    raise
+            else:
+                if "role" in changes:
+                    _log.warning(
+                        "this site is now %s: the other is %s in epoch %d",
+                        changes["role"],
+                        report.role,
+                        report.epoch,
+                    )
+                return
+
+    async def _try_exchange(self) -> None:
+        try:
+            await self._exchange()
+            self._contact_problem = ""
+        except ControlError as error:
+            if not self._contact_problem:
+                _log.warning("no contact with the other site: %s", error.text)
+            self._contact_problem = error.text
+
+    async def contact_before_serving(self) -> None:
+        """Learn whether a primary was replaced while it was down. If the other site is unreachable, it serves."""
+        if self._site.key and self._site.is_writable and not self._site.is_rehearsal:
+            try:
+                async with asyncio.timeout(STARTUP_CONTACT_TIMEOUT_S):
+                    await self._try_exchange()
+            except TimeoutError:
+                _log.warning("the other site has not answered; it may have been promoted")
+
+    # -- the coordinator's work -----------------------------------------------------------------------
+
+    async def keep_contact(self) -> None:
+        site = self._site
+        if self._is_coordinator and site.key and not site.is_rehearsal:
+            await self._try_exchange()
+        await self._guard.wait_for_change(site.version, CONTACT_INTERVAL_S)
+
+    async def follow(self) -> None:
+        site = self._site
+        if self._is_coordinator and site.role == "standby":
+            self._follower = self._new_follower()
+            await self._follower.run()
+        elif site.role != "promoting":
+            self._follower = None
+        await self._guard.wait_for_change(site.version, STEP_INTERVAL_S)
+
+    async def advance(self) -> None:
+        """Take the next step of a switchover or a forced promotion."""
+        site = self._site
+        try:
+            if self._is_coordinator and site.role == "draining":
+                await self._demote(site)
+            elif self._is_coordinator and site.role == "promoting" and not self._promotion_wait_s():
+                await self._change_site(site, site_pair.promote(site))
+        except ControlError as error:
+            _log.warning("cannot change the role of this site yet: %s", error.text)
+        await self._guard.wait_for_change(site.version, STEP_INTERVAL_S)
+
+    async def _demote(self, site: Site) -> None:
+        await self._calls.call_all(api.SiteDrainHere())
+        polled_at = self._source.polled_at
+        if polled_at is None or monotonic_s() - polled_at > CONNECTED_WITHIN_S:
+            # Once demoted, this site could not resume without the standby.
+            _log.warning("the switchover was canceled, because the standby has stopped polling")
+            await self._change_site(site, {"role": "primary", "switchover": ""})
+        else:
+            await self._change_site(site, {"role": "demoted", "synced_at": self._clock.now()})
+
+    async def do_site_drain_here(self, command: api.SiteDrainHere) -> None:
+        def has_unacked() -> bool:
+            clients = (client for client in self._broker.connections if client.vhost not in LOCAL_VHOSTS)
+            return any(channel.unacked for client in clients for channel in client.channels.values())
+
+        await self._wait_briefly(lambda: self._site.role == "primary" or has_unacked())
+        if self._site.role != "primary":
+            self._broker.disconnect_applications(self._site.refusal())
+            await self._wait_briefly(lambda: any(link.settling for link in self._queues.links.values()))
+
+    async def _wait_briefly(self, is_pending: Callable[[], bool]) -> None:
+        deadline = self._scheduler.now() + ACK_GRACE_S
+        while is_pending() and self._scheduler.now() < deadline:  # noqa: ASYNC110  The clients have no change event.
+            await asyncio.sleep(TICK_S)
+
+    # -- status ---------------------------------------------------------------------------------------
+
+    async def do_standby_status(self, command: api.StandbyStatus) -> SiteStatus:
+        leader = self._replication.multi.leader_of(METADATA_GROUP)
+        status = await self.do_site_status_here(api.SiteStatusHere())
+        if self._site.key and leader in self._peers.links and leader is not None:
+            try:
+                leaders_status = await self._calls.call_node(leader, api.SiteStatusHere(), CONNECTED_WITHIN_S)
+            except ControlError as error:
+                return replace(status, progress=replace(status.progress, problem=error.text))
+            return replace(leaders_status, is_active=status.is_active and leaders_status.role == "primary")
+        return status
+
+    async def do_site_status_here(self, command: api.SiteStatusHere) -> SiteStatus:
+        site, state = self._site, self._state
+        progress, recovery_point_s = self._progress()
+        rollback_vhost = state.vhosts.get(ROLLBACK_VHOST)
+        return SiteStatus(
+            state.cluster_name(self._local.cluster_name),
+            site.role,
+            site.epoch,
+            self._guard.is_active() and self._lease.is_valid(),
+            self._other_site(),
+            bool(site.key) and not progress.promotion_blocker,
+            None if recovery_point_s is None else round(recovery_point_s, 3),
+            site.max_lag_s,
+            site.is_lag_enforced,
+            self._promotion_wait_s(),
+            sum(q.vhost not in LOCAL_VHOSTS for node in state.nodes for q in state.transient_queues_on(node)),
+            0 if rollback_vhost is None else len(rollback_vhost.queues),
+            replace(progress, problem=progress.problem or self._contact_problem) if site.key else progress,
+        )
+
+    def _other_site(self) -> OtherSite | None:
+        site = self._site
+        if not site.key:
+            return None
+        if self._contact is None:
+            return OtherSite(site.other_name, site.other_addresses, None, None, None, False)
+        report, age_s = self._contact[0], round(monotonic_s() - self._contact[1], 3)
+        return OtherSite(
+            site.other_name,
+            site.other_addresses,
+            report.role,
+            report.epoch,
+            age_s,
+            age_s < CONNECTED_WITHIN_S,
+        )
+
+    def _progress(self) -> tuple[ReplicationProgress, float | None]:
+        """Return the progress of the standby, on whichever site it is, and its recovery point in seconds."""
+        site, source, follower, now = self._site, self._source, self._follower, monotonic_s()
+        if not site.key:
+            return ReplicationProgress(promotion_blocker="the cluster has no standby"), None
+        if site.role == "fenced":
+            return ReplicationProgress(
+                promotion_blocker="this site has not rejoined since the other was promoted"
+            ), None
+        if site.role in SOURCE_ROLES:
+            if source.polled_site != (site.key, site.epoch) or source.polled_at is None:
+                return ReplicationProgress(promotion_blocker="the standby has not connected"), None
+            age_s = None if source.synced_at is None else now - source.synced_at
+            if now - source.polled_at > CONNECTED_WITHIN_S:
+                return replace(source.progress, promotion_blocker="the standby is not connected"), age_s
+            return source.progress, age_s
+        progress = ReplicationProgress() if follower is None else follower.progress
+        progress = replace(progress, promotion_blocker=promotion_blocker(site, self._alarms.blocked))
+        if follower is not None and follower.synced_at is not None:
+            return progress, now - follower.synced_at
+        # This site's clock follows the primary's only within a tolerance.
+        age_ms = max(0, self._clock.now() - site.synced_at) + 2 * CLOCK_TOLERANCE_MS
+        return progress, age_ms / 1000 if site.synced_at else None
+
+    def _promotion_wait_s(self) -> float | None:
+        site, contact = self._site, self._contact
+        if (
+            site.role == "promoting"
+            and contact is not None
+            and (contact[0].role, contact[0].epoch) == ("fenced", site.epoch)
+        ):
+            return 0.0
+        return self._guard.promotion_wait_s()
+
+    # -- pairing --------------------------------------------------------------------------------------
+
+    async def _current_site(self, *roles: str, action: str) -> Site:
+        """Return the site's current record. Raise ControlError ``conflict`` unless it has one of ``roles``."""
+        await self._committer.await_current_metadata()
+        if (site := self._site).role not in roles:
+            raise conflict(f"cannot {action}: this site is {site.role}, and must be {' or '.join(roles)}")
+        return site
+
+    async def do_standby_invite(self, command: api.StandbyInvite) -> api.StandbyInvitation:
+        role, action = ("standby", "rehearse") if command.rehearsal else ("primary", "invite a standby")
+        site, key = await self._current_site(role, action=action), secrets.token_urlsafe(24)
+        if command.rehearsal and not site.synced_at:
+            raise conflict("cannot rehearse: the first sync is not complete")
+        ttl_s = REHEARSAL_TTL_S if command.rehearsal else INVITATION_TTL_S
+        changes: dict[str, object] = {
+            "invitation_key": key,
+            "invitation_expires_at": self._clock.now() + int(ttl_s * 1000),
+        }
+        addresses = _check_addresses(command.addresses)
+        if not command.rehearsal:
+            changes["own_addresses"] = addresses = addresses or site.own_addresses
+            changes["invitation_max_lag_s"] = command.max_lag_s
+        await self._change_site(site, changes)
+        return {"invitation": f"{','.join(self._addresses(addresses))}/{key}", "seconds": ttl_s}
+
+    async def do_standby_follow(self, command: api.StandbyFollow) -> None:
+        site = await self._current_site("primary", action="follow another site")
+        if site.key or any(map(is_replicated, self._state.queues())):
+            raise conflict(
+                "only a cluster without durable queues and without a standby can follow another site; start one "
+                "with an empty MQ_HOME"
+            )
+        joined_addresses, _, invitation_key = command.invitation.strip().rpartition("/")
+        if not joined_addresses:
+            raise bad_params(
+                "this is not an invitation; paste the whole line from 'mqconsole standby invite'"
+            )
+        addresses, own_addresses = (
+            _check_addresses(joined_addresses.split(",")),
+            _check_addresses(command.addresses),
+        )
+        key, has_tls = secrets.token_urlsafe(32), self._credentials.links is not None
+        own_report = replace(await self._report(), addresses=self._addresses(own_addresses))
+        link = SiteLink(addresses, SITE_INVITATION, invitation_key, has_tls=has_tls)
+        try:
+            report = await link.send(api.SitePair(own_report, key, command.max_lag_s, has_tls))
+        finally:
+            link.close()
+        is_rehearsal = report.role != "primary"
+        changes = {
+            "role": "standby",
+            "epoch": report.epoch,
+            "key": invitation_key if is_rehearsal else key,
+            "is_rehearsal": is_rehearsal,
+            "own_addresses": own_addresses,
+            "other_name": report.name,
+            "other_addresses": addresses,
+            "invitation_key": "",
+        }
+        if is_rehearsal:  # A rehearsal does not poll, and its messages must have their age too.
+            changes["clock_offset_ms"] = report.time - self._clock.system_time(self._peers.links)
+        await self._committer.commit(commands.change_site(site.version, changes, if_empty=True))
+
+    async def do_site_pair(self, command: api.SitePair) -> SiteReport:
+        site = await self._current_site("primary", "standby", action="accept a standby")
+        if command.report.cluster == self._state.cluster:
+            raise conflict("a cluster cannot follow itself; run this command on the other site")
+        if site.role == "primary":
+            if not site.invitation_key:
+                raise auth_failed("this invitation has just been used; create a new one")
+            if command.has_tls != (self._credentials.links is not None):
+                raise conflict(
+                    "only one of the sites listens on the network; set MQ_HOST on both, and restart them"
+                )
+            changes = {
+                "epoch": max(1, site.epoch),
+                "key": command.key,
+                "invitation_key": "",
+                "other_name": command.report.name,
+                "other_addresses": _check_addresses(command.report.addresses),
+                "max_lag_s": command.max_lag_s or site.invitation_max_lag_s,
+                "is_lag_enforced": False,
+            }
+            await self._change_site(site, changes)
+        return await self._report()
+
+    async def do_standby_set_max_lag(self, command: api.StandbySetMaxLag) -> None:
+        site = await self._current_site("primary", action="change the lag limit")
+        if not site.key:
+            raise conflict("cannot change the lag limit: the cluster has no standby")
+        if command.max_lag_s != site.max_lag_s:
+            await self._change_site(site, {"max_lag_s": command.max_lag_s, "is_lag_enforced": False})
+
+    async def do_standby_detach(self, command: api.StandbyDetach) -> None:
+        site = await self._current_site("primary", action="detach the other site")
+        secrets_and_limit = {"key": "", "invitation_key": "", "max_lag_s": None, "is_lag_enforced": False}
+        await self._change_site(site, {**secrets_and_limit, "other_name": "", "other_addresses": ()})
+
+    # -- changing roles -------------------------------------------------------------------------------
+
+    async def do_standby_switchover(self, command: api.StandbySwitchover) -> None:
+        await self._committer.await_current_metadata()
+        if self._site.epoch != command.epoch or self._site.role in ("draining", "demoted"):
+            return
+        if self._site.role == "standby" and command.invitation is None:
+            await self._link().send(api.StandbySwitchover(command.epoch))
+            return
+        other = await self._exchange()  # Afterward, this site has to reach the other one.
+        site = await self._current_site(*SOURCE_ROLES, action="switch over")
+        if site.role != "primary" or site.epoch != command.epoch:
+            return
+        progress, recovery_point_s = self._progress()
+        if other.role != "standby" or progress.promotion_blocker:
+            raise conflict(
+                f"cannot switch over: {progress.promotion_blocker or f'the other site is {other.role}'}"
+            )
+        if recovery_point_s is None or recovery_point_s > MAX_SWITCHOVER_LAG_S:
+            raise conflict(
+                f"cannot switch over: the standby is more than {MAX_SWITCHOVER_LAG_S:g} s behind; wait for it"
+            )
+        try:
+            await self._change_site(
+                site, {"role": "draining", "switchover": secrets.token_hex(8), "invitation_key": ""}
+            )
+        except ControlError:
+            if self._site.role == "primary" and self._site.epoch == command.epoch:
+                raise  # Otherwise another operator has started it.
+
+    async def do_standby_promote(self, command: api.StandbyPromote) -> None:
+        await self._committer.await_current_metadata()
+        if self._site.role in ("primary", "promoting") and self._site.epoch > command.epoch:
+            if self._site.role == "promoting" and command.skip_wait:
+                await self._change_site(self._site, site_pair.promote(self._site))
+            return
+        site = await self._current_site("standby", "promoting", "fenced", "demoted", action="promote")
+        if site.epoch != command.epoch:
+            raise conflict(
+                f"cannot promote: the site is now in epoch {site.epoch}; check its status and try again"
+            )
+        blocker = self._progress()[0].promotion_blocker
+        if site.role == "demoted":
+            blocker = "a switchover is in progress, and the other site may have taken over"
+        if blocker and not command.force and site.role != "promoting":
+            raise conflict(f"cannot promote: {blocker}; use --force to accept the loss")
+        if self._promotion_wait_s() is None or command.skip_wait:
+            await self._change_site(site, site_pair.promote(site))
+        elif site.role == "standby":
+            # From this commit on, the standby acknowledges nothing, so the primary's lease runs out.
+            await self._change_site(site, {"role": "promoting", "epoch": site_pair.next_epoch(site)})
+        _log.warning(
+            "this site was promoted by force, and is %s in epoch %d", self._site.role, self._site.epoch
+        )
+
+    async def do_standby_stranded(self, command: api.StandbyStranded) -> list[StrandedQueue]:
+        await self._current_site("fenced", action="list the stranded messages")
+        if (other := await self._exchange()).role != "primary":
+            raise conflict(f"cannot rejoin: the other site is {other.role}, not the primary")
+        theirs = {item[1:4]: item.timeline for item in await self._link().send(api.SiteTimelines())}
+        firsts = {
+            item.group: item.timeline.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
+            for item in await self._standby_queues.do_site_timelines(api.SiteTimelines())
+        }
+        counts = await self._standby_queues.count_from(firsts)
+        queues = [queue for queue in self._state.queues() if is_replicated(queue)]
+        if unavailable := [queue.name for queue in queues if queue.group not in counts]:
+            raise no_quorum(
+                f"queue {unavailable[0]!r} has no leader; start all nodes of this site and try again"
+            )
+        return [
+            StrandedQueue(
+                q.vhost,
+                q.name,
+                "delayed" if q.type == DELAY_QUEUE else "queue",
+                firsts[q.group],
+                counts[q.group],
+            )
+            for q in queues
+            if counts[q.group]
+        ]
+
+    async def do_standby_rejoin(self, command: api.StandbyRejoin) -> None:
+        site = await self._current_site("fenced", "standby", action="rejoin")
+        if site.role == "standby":
+            return
+        stranded = sum(queue.messages for queue in await self.do_standby_stranded(api.StandbyStranded()))
+        if stranded > command.saved_messages:
+            raise conflict(
+                f"cannot rejoin: {stranded} messages are stranded, but only {command.saved_messages} were saved"
+            )
+        await self._change_site(await self._current_site("fenced", action="rejoin"), {"role": "standby"})
+
+
+def _check_addresses(addresses: Sequence[str]) -> tuple[str, ...]:
+    return tuple(host_and_port(*parse_address(address)) for address in addresses)

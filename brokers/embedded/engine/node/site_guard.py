@@ -1,0 +1,80 @@
+"""Decides whether this node may serve clients, given the role of its site and the lag limit.
+
+The lag limit is a lease. The standby acknowledges a round after it has committed that the round is complete, and
+the node may then serve until ``max_lag_s`` after *it* answered that round's poll. A forced promotion stops the
+acknowledgements, and waits as long from the last commit. Only durations are compared, never the clocks of two
+machines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from math import inf
+
+from brokers.embedded.engine.core.lease import DRIFT_FACTOR
+from brokers.embedded.engine.core.metadata.events import Event, SiteChanged
+from brokers.embedded.engine.core.metadata.replicated_definitions import affects_standby
+from brokers.embedded.engine.core.metadata.site import Site
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.node.clocks import boot_time_ns
+
+LAG_EXCEEDED = "the standby site has not acknowledged within the lag limit"
+
+
+def monotonic_s() -> float:
+    """Return the seconds of a clock that cannot be set, and that keeps running while the machine is suspended."""
+    return boot_time_ns() / 1e9
+
+
+class SiteGuard:
+    """This node's view of its site."""
+
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+        self.acknowledged_at = -inf
+        """The time (``monotonic_s``) of this node's last poll that the standby has acknowledged."""
+        self.definitions_version = 0
+        """Incremented whenever the replicated definitions may have changed. Valid only in this process."""
+        self._last_progress = (0, monotonic_s())
+        """The standby's ``synced_at``, and a time at or after its commit."""
+        self._changed = asyncio.Event()
+
+    @property
+    def site(self) -> Site:
+        return self._metadata.state.site
+
+    def is_lag_exceeded(self) -> bool:
+        site = self._metadata.state.site
+        if not site.is_lag_enforced or site.max_lag_s is None or not site.is_writable:
+            return False
+        return monotonic_s() >= self.acknowledged_at + site.max_lag_s
+
+    def is_active(self) -> bool:
+        return self._metadata.state.site.role == "primary" and not self.is_lag_exceeded()
+
+    def tick(self) -> None:
+        """Note the time at which the standby's progress was last committed."""
+        if self.site.synced_at != self._last_progress[0]:
+            self._last_progress = self.site.synced_at, monotonic_s()
+
+    def promotion_wait_s(self) -> float | None:
+        """Return the seconds until the primary's lease has ended, or None if it does not depend on one."""
+        self.tick()
+        site = self.site
+        if site.role not in ("standby", "promoting") or not site.is_lag_enforced or site.max_lag_s is None:
+            return None
+        return max(0.0, self._last_progress[1] + site.max_lag_s * DRIFT_FACTOR - monotonic_s())
+
+    def on_event(self, event: Event) -> None:
+        self.definitions_version += affects_standby(self._metadata.state, event)
+        if isinstance(event, SiteChanged):
+            self._changed.set()
+            self._changed = asyncio.Event()
+
+    async def wait_for_change(self, version: int, timeout_s: float) -> None:
+        """Wait until the site's version differs from ``version``. A paired site waits for at most ``timeout_s``."""
+        if self.site.version == version:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s if self.site.key else None):
+                    await self._changed.wait()
