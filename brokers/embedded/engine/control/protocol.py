@@ -61,7 +61,7 @@ SITE_INVITATION: Final = "site-invitation"
 _COPY_METHODS: Final = ("site_definitions", "site_open", "site_read")
 INVITATION_METHODS: Final = {
     JOIN_SECRET: (JOIN, DISCOVER, ATTACH),
-    SITE: (*_COPY_METHODS, "site_exchange", "site_poll", "site_timelines", "standby_switchover"),
+    SITE: (*_COPY_METHODS, "site_exchange", "site_poll", "site_term_histories", "standby_switchover"),
     SITE_INVITATION: (*_COPY_METHODS, "site_pair"),
 }
 """The methods that each reusable credential permits. Any other invitation permits only ``JOIN``."""

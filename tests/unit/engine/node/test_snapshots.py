@@ -195,6 +195,20 @@ def test_quiet_queue_releases_entries_when_its_last_hold_expires() -> None:
     assert not queues.unsnapshotted
 
 
+def test_idle_queue_releases_its_unread_entries_when_the_reader_stays_away() -> None:
+    state = state_with_messages(5)
+    state.apply(6, entries.encode_settle(SettleOutcome.ACK, [(0, 5)]))
+    replication = FakeReplication()
+    replica, queues = host_replica(state, replication)
+    snapshots = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
+    snapshots.retain_unread("standby", {5: 2}, 1000.0)
+    replica.snapshot_index, queues.unsnapshotted[5] = 0, 0.0
+    for now in range(1000, 1700, 35):
+        snapshots.check(float(now))
+    assert (replication.snapshots[0][1], replication.snapshots[-1][1]) == (3, 7)
+    assert not queues.unsnapshotted
+
+
 def test_late_reader_retains_the_entries_that_remain() -> None:
     state = state_with_messages(5)
     state.apply(6, entries.encode_settle(SettleOutcome.ACK, [(0, 5)]))
@@ -202,9 +216,9 @@ def test_late_reader_retains_the_entries_that_remain() -> None:
     replication.first = 3  # the first two entries are already released
     replica, queues = host_replica(state, replication)
     snapshots = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
-    snapshots.retain_unread(2000.0)
     for read_up_to, expected_keep_from in ((0, 3), (3, 4)):
-        replica.read_up_to, replica.snapshot_index = read_up_to, 0
+        snapshots.retain_unread("archiver", {5: read_up_to}, 1000.0)
+        replica.snapshot_index = 0
         queues.unsnapshotted[5] = 0.0
         snapshots.check(1000.0 + 35 * read_up_to)
         assert replication.snapshots[-1][1] == expected_keep_from

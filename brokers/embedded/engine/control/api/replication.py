@@ -11,7 +11,7 @@ from brokers.embedded.engine.control.api.base import COMMIT_TIMEOUT_S, Command, 
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
 from brokers.embedded.engine.core.queue.standby_entries import Cursor, Promotion
-from brokers.embedded.engine.core.queue.timeline import Timeline
+from brokers.embedded.engine.core.queue.term_history import TermHistory
 
 SITE_TIMEOUT_S: Final = 10.0
 """A call to the other site fails if that site sends nothing for this long."""
@@ -40,7 +40,7 @@ class ReadPosition(NamedTuple):
     group: int
     index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
     checksum: int | None
-    timeline: Timeline | None = None
+    term_history: TermHistory | None = None
     """The last term of the standby's queue."""
 
 
@@ -152,22 +152,22 @@ class SiteRead(Command[BackupChunk]):
     read: BackupRead
 
 
-class QueueTimeline(NamedTuple):
+class QueueTermHistory(NamedTuple):
     group: int
     vhost: str
     name: str
     is_delayed: bool
-    timeline: Timeline
+    term_history: TermHistory
 
 
-@declare("site_timelines", "read", timeout_s=SITE_TIMEOUT_S)
-class SiteTimelines(Command[list[QueueTimeline]]):
-    """Return the timeline of each durable queue that has a leader."""
+@declare("site_term_histories", "read", timeout_s=SITE_TIMEOUT_S)
+class SiteTermHistories(Command[list[QueueTermHistory]]):
+    """Return the term history of each durable queue that has a leader."""
 
 
-@declare("site_timelines_here", "read", "called node")
-class SiteTimelinesHere(Command[list[QueueTimeline]]):
-    """Return the timelines of the durable queues that the node leads."""
+@declare("site_term_histories_here", "read", "called node")
+class SiteTermHistoriesHere(Command[list[QueueTermHistory]]):
+    """Return the term histories of the durable queues that the node leads."""
 
 
 @declare("site_count_here", "read", "called node")
@@ -182,7 +182,7 @@ class StandbyPosition(NamedTuple):
 
     group: int
     cursor: Cursor | None
-    timeline: Timeline
+    term_history: TermHistory
     """Only the last term."""
     is_blank: bool
     has_deferred: bool

@@ -31,7 +31,7 @@ from brokers.embedded.engine.core.queue.standby_entries import (
     Promotion,
     Replicated,
 )
-from brokers.embedded.engine.core.queue.timeline import MAX_TERM_STARTS, TermStart, Timeline
+from brokers.embedded.engine.core.queue.term_history import MAX_TERM_STARTS, TermHistory, TermStart
 
 VERSION = 4
 """The snapshot format version. Archives contain snapshots, so this version must stay readable."""
@@ -217,8 +217,8 @@ class QueueState:
         self.promotion: Promotion | None = None
 
     @property
-    def timeline(self) -> Timeline:
-        return Timeline(self.term_starts, self.next_position)
+    def term_history(self) -> TermHistory:
+        return TermHistory(self.term_starts, self.next_position)
 
     @classmethod
     def from_arguments(cls, arguments: Arguments) -> QueueState:
@@ -324,6 +324,9 @@ class QueueState:
                 self._start_term()
             elif payload[0] == entries.SETTLE:
                 _, body_bytes, runs = entries.decode_settle(payload)
+                runs = [
+                    (first, min(end, self.next_position)) for first, end in runs
+                ]  # Later messages must stay.
                 standby_entries.defer(self.deferred, entry.defer_until, runs, body_bytes)
                 for run in runs:
                     self.keys.release(*run)  # At once, or the next message with such a key would be dropped.

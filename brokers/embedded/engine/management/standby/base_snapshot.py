@@ -66,7 +66,7 @@ class BaseSnapshotCopy:
                     await self._append([Replicated(COPYING).encode()])
                 if self.position.cursor == COPYING:
                     await self._copy_messages(state, opened["node"])
-                    await self._append([*_gap(self.position.timeline.end, state.next_position), base])
+                    await self._append([*_gap(self.position.term_history.end, state.next_position), base])
             except ControlError as error:
                 # After that time, the primary no longer retains the messages.
                 if error.code == NOT_FOUND or loop.time() - self._progress_at > HOLD_DURATION_S:
@@ -75,7 +75,7 @@ class BaseSnapshotCopy:
 
     async def _copy_messages(self, state: QueueState, node: int) -> None:
         source, reader = self.source, BlockReader()
-        at, skip = self.position.timeline.end, 0
+        at, skip = self.position.term_history.end, 0
         while runs := list(islice(state.settled.gaps(at, state.next_position), MAX_RUNS_PER_READ)):
             if alarm := self._blocked():
                 raise too_busy(f"the standby cannot store messages: {alarm}")
@@ -96,9 +96,9 @@ class BaseSnapshotCopy:
             for start in range(0, len(blocks), PAYLOADS_PER_TURN):
                 batch = blocks[start : start + PAYLOADS_PER_TURN]
                 await self._append(
-                    await asyncio.to_thread(list, _encode_blocks(self.position.timeline.end, batch))
+                    await asyncio.to_thread(list, _encode_blocks(self.position.term_history.end, batch))
                 )
-                if self.position.timeline.end != batch[-1].first + len(batch[-1].ends):
+                if self.position.term_history.end != batch[-1].first + len(batch[-1].ends):
                     raise no_quorum("the leader of the standby's queue has changed")
                 self.copied_messages += sum(len(block.ends) for block in batch)
 

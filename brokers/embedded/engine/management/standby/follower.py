@@ -213,7 +213,7 @@ class Follower(SiteComponent):
 
     def _read_position(self, group: int) -> api.ReadPosition:
         if (cursor := self._cursor(group)) is not None:
-            return api.ReadPosition(group, cursor.index, cursor.checksum, self._positions[group].timeline)
+            return api.ReadPosition(group, cursor.index, cursor.checksum, self._positions[group].term_history)
         is_blank = group in self._positions and self._positions[group].is_blank and group not in self._copies
         return api.ReadPosition(group, 0, 0 if is_blank else None)
 
@@ -406,14 +406,14 @@ class Follower(SiteComponent):
         }
         if not suspects:
             return set()
-        timelines = {
-            item.group: item.timeline
-            for item in await self._calls.call_node(self._local.me.id, api.SiteTimelines())
+        term_histories = {
+            item.group: item.term_history
+            for item in await self._calls.call_node(self._local.me.id, api.SiteTermHistories())
         }
         firsts = dict.fromkeys(suspects, 0)
         for group, source in suspects.items():
-            if group in timelines and (successor := timelines.get(self._targets.get(source, 0))):
-                firsts[group] = timelines[group].shared_end(successor)
+            if group in term_histories and (successor := term_histories.get(self._targets.get(source, 0))):
+                firsts[group] = term_histories[group].shared_end(successor)
         counts = await self._standby_queues.count_from(firsts)
         rolled_back = {group for group in suspects if counts.get(group, 1)}
         for group in rolled_back:

@@ -13,7 +13,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE
 from brokers.embedded.engine.core.queue.intervals import count_positions
-from brokers.embedded.engine.core.queue.timeline import Timeline
+from brokers.embedded.engine.core.queue.term_history import TermHistory
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.management.standby.base import SiteComponent, in_turns
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
@@ -94,7 +94,7 @@ class StandbyQueues(SiteComponent):
         if append.expected is None or not _is_idle(replica, leader):
             return False
         position, expected = _position(replica), append.expected
-        is_same = (position.cursor, position.timeline.end) == (expected.cursor, expected.timeline.end)
+        is_same = (position.cursor, position.term_history.end) == (expected.cursor, expected.term_history.end)
         return is_same and (not append.digest or append.digest == replica.state.digest())
 
     def _propose(self, replica: QueueReplica, leader: QueueLeader, payloads: Iterable[bytes]) -> None:
@@ -104,16 +104,18 @@ class StandbyQueues(SiteComponent):
             leader.proposed(index, [])
         self._scheduler.wake()
 
-    # -- timelines ------------------------------------------------------------------------------------
+    # -- term histories -------------------------------------------------------------------------------
 
-    async def do_site_timelines(self, command: api.SiteTimelines) -> list[api.QueueTimeline]:
-        answers, _ = await self._calls.call_all(api.SiteTimelinesHere())
-        return [timeline for answer in answers.values() for timeline in answer]
+    async def do_site_term_histories(self, command: api.SiteTermHistories) -> list[api.QueueTermHistory]:
+        answers, _ = await self._calls.call_all(api.SiteTermHistoriesHere())
+        return [term_history for answer in answers.values() for term_history in answer]
 
-    async def do_site_timelines_here(self, command: api.SiteTimelinesHere) -> list[api.QueueTimeline]:
+    async def do_site_term_histories_here(
+        self, command: api.SiteTermHistoriesHere
+    ) -> list[api.QueueTermHistory]:
         return [
-            api.QueueTimeline(
-                info.group, info.vhost, info.name, info.type == DELAY_QUEUE, replica.state.timeline
+            api.QueueTermHistory(
+                info.group, info.vhost, info.name, info.type == DELAY_QUEUE, replica.state.term_history
             )
             async for replica, info in self._confirmed_leaders(is_local=True)
         ]
@@ -143,5 +145,5 @@ def _is_idle(replica: QueueReplica, leader: QueueLeader) -> bool:
 def _position(replica: QueueReplica) -> api.StandbyPosition:
     state = replica.state
     is_blank = state.source is None and not (state.next_position or state.origins) and state.gate == OPEN_GATE
-    timeline = Timeline(state.term_starts[-1:], state.next_position)
-    return api.StandbyPosition(replica.group, state.source, timeline, is_blank, bool(state.deferred))
+    term_history = TermHistory(state.term_starts[-1:], state.next_position)
+    return api.StandbyPosition(replica.group, state.source, term_history, is_blank, bool(state.deferred))

@@ -94,6 +94,8 @@ class SiteApi(SiteComponent):
         site, links, credential = self._site, self._credentials.links, hello.get("invitation")
         if credential not in (SITE, SITE_INVITATION):
             return None
+        if not self._local.has_joined:  # Its metadata may have an old key, or none.
+            raise no_quorum(f"{self._local.me.name} is starting")
         if links is not None:
             check_presented_certificate(hello, links.own_certificate)
         if credential == SITE and (not site.key or site.is_rehearsal):
@@ -463,10 +465,10 @@ class SiteApi(SiteComponent):
         await self._current_site("fenced", action="list the stranded messages")
         if (other := await self._exchange()).role != "primary":
             raise conflict(f"cannot rejoin: the other site is {other.role}, not the primary")
-        theirs = {item[1:4]: item.timeline for item in await self._link().send(api.SiteTimelines())}
+        theirs = {item[1:4]: item.term_history for item in await self._link().send(api.SiteTermHistories())}
         firsts = {
-            item.group: item.timeline.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
-            for item in await self._standby_queues.do_site_timelines(api.SiteTimelines())
+            item.group: item.term_history.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
+            for item in await self._standby_queues.do_site_term_histories(api.SiteTermHistories())
         }
         counts = await self._standby_queues.count_from(firsts)
         queues = [queue for queue in self._state.queues() if is_replicated(queue)]

@@ -123,9 +123,11 @@ class SourceApi(SiteComponent):
         if position.checksum is None:
             return head, b""
         # The standby compares the checksums afterward. This keeps it from applying the entries of another history.
-        timeline = position.timeline
+        term_history = position.term_history
         has_diverged = (
-            timeline is not None and timeline.starts and timeline.shared_end(state.timeline) < timeline.end
+            term_history is not None
+            and term_history.starts
+            and term_history.shared_end(state.term_history) < term_history.end
         )
         if (
             has_diverged

@@ -22,13 +22,13 @@ class TermStart(NamedTuple):
     stamp: int
 
 
-class Timeline(NamedTuple):
+class TermHistory(NamedTuple):
     """The latest terms in which a queue received messages, and the position of its next message."""
 
     starts: Sequence[TermStart]
     end: int
 
-    def shared_end(self, other: Timeline) -> int:
+    def shared_end(self, other: TermHistory) -> int:
         """Return the position below which both queues are known to have had the same messages."""
         own_ends, other_ends = self._term_ends(), other._term_ends()
         return max(

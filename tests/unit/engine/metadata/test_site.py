@@ -1,0 +1,213 @@
+"""The role of a site, and the definitions that a standby replicates."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from brokers.embedded.engine.core.metadata import commands, site_pair
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.passwords import hash_password
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.replicated_definitions import (
+    DefinitionChanges,
+    affects_standby,
+    encode_definitions,
+)
+from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, STAGING_PREFIX, Site
+from brokers.embedded.engine.core.metadata.site_pair import SiteReport
+from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.metadata.topology import (
+    CONSOLE_VHOST,
+    Binding,
+    Exchange,
+    NodeInfo,
+    QueueInfo,
+    ResourceKind,
+)
+
+PLACE = {"size": 1, "nodes": [1], "local": 1}
+BINDING = Binding("/", "amq.topic", ResourceKind.QUEUE, "orders", "#")
+
+
+def apply(metadata: Metadata, *pending: Command) -> Result:
+    for command in pending:
+        result = metadata.apply(commands.decode_command(commands.encode_command(command)))
+        assert result.error is None
+    return result
+
+
+def new_site(user: str = "guest", **changes: object) -> Metadata:
+    metadata = Metadata()
+    apply(
+        metadata,
+        commands.bootstrap("cluster", user, hash_password("secret", b"salt"), [NodeInfo(1, "node1")]),
+    )
+    if changes:
+        apply(metadata, commands.change_site(0, changes))
+    return metadata
+
+
+def replicate(standby: Metadata, *pending: Command) -> None:
+    assert apply(standby, commands.replicate(standby.state.site.version, pending)).value == {"failures": []}
+
+
+def add_queue(vhost: str, name: str) -> Command:
+    return {
+        "op": "add_queue",
+        "vhost": vhost,
+        "name": name,
+        "type": "classic",
+        "arguments": {},
+        "place": PLACE,
+    }
+
+
+def synchronize(standby: Metadata, primary: Metadata) -> None:
+    for _ in range(2):
+        own, source = set(encode_definitions(standby.state)), list(encode_definitions(primary.state))
+        changes = DefinitionChanges(standby.state)
+        for line in source:
+            if line not in own:
+                changes.add(line)
+        for line in own.difference(source):
+            changes.remove(line)
+        replicate(standby, *changes.before_queues(), *changes.after_queues())
+    assert set(encode_definitions(standby.state)) == set(encode_definitions(primary.state))
+
+
+def test_standby_follows_additions_changes_and_removals() -> None:
+    primary, standby = new_site(), new_site("installer", role="standby")
+    apply(standby, commands.set_global_parameter("cluster_name", "second site"))
+    link = Binding("shop", "events", ResourceKind.EXCHANGE, "amq.topic", "#")
+    apply(
+        primary,
+        commands.set_vhost("shop"),
+        commands.set_vhost("old"),
+        commands.set_deletion_protection("old", True),
+        commands.set_global_parameter("cluster_name", "first site"),
+        commands.set_user("app", "", [], {"max-channels": 5}),
+        commands.set_user("leaver", ""),
+        commands.set_permissions("app", "shop", ".*", ".*", ".*"),
+        commands.set_permissions("leaver", "shop", ".*", ".*", ".*"),
+        commands.set_topic_permissions("app", "shop", "amq.topic", "a", "b"),
+        commands.set_policy("shop", Policy("limit", ".*", definition={"max-length": 5})),
+        commands.declare_exchange(Exchange("shop", "events", "topic")),
+        commands.bind(link, ""),
+    )
+    synchronize(standby, primary)
+    apply(
+        primary,
+        commands.set_deletion_protection("old", False),
+        commands.delete_vhost("old"),
+        commands.delete_user("leaver"),
+        commands.set_user("app", None, ["monitoring"], {"max-channels": -1}),
+        commands.delete_policy("shop", "limit"),
+        commands.delete_exchange("shop", "events"),
+        commands.declare_exchange(Exchange("shop", "events", "direct")),
+        commands.bind(link, ""),
+    )
+    synchronize(standby, primary)
+    state = standby.state
+    assert (set(state.users), state.user_limits, set(state.vhosts)) == ({"guest", "app"}, {}, {"/", "shop"})
+    assert state.vhosts["shop"].exchanges["events"].type == "direct"
+    assert list(state.vhosts["shop"].bindings) == [link]
+    assert state.cluster_name("") == "second site"
+
+
+def test_transient_queues_are_not_replicated() -> None:
+    primary = new_site()
+    before = list(encode_definitions(primary.state))
+    transient = QueueInfo("/", "orders", False, False, None, {}, 0, home=1)
+    for command in (
+        commands.declare_queue(transient),
+        commands.bind(BINDING, ""),
+        commands.delete_queue("/", "orders"),
+    ):
+        events = apply(primary, command).events
+        assert not any(affects_standby(primary.state, event) for event in events)
+        assert list(encode_definitions(primary.state)) == before
+
+
+@pytest.mark.parametrize("role", ["demoted", "standby", "promoting", "fenced"])
+def test_only_the_primary_changes_replicated_definitions(role: str) -> None:
+    site = new_site(role=role)
+    error = site.apply(commands.set_user("intruder", "")).error
+    assert error is not None
+    assert "connect to the active site" in error.text
+    apply(site, commands.set_vhost(CONSOLE_VHOST), commands.set_drain(1, "leaders"))
+
+
+def test_change_of_an_outdated_site_is_rejected() -> None:
+    site = new_site(role="standby")
+    apply(site, commands.change_site(1, {"synced_at": 5}), commands.change_site(1, {"role": "promoting"}))
+    assert site.apply(commands.change_site(1, {"synced_at": 6})).error is not None
+    assert site.apply(commands.replicate(1, [])).error is not None
+    restored = Metadata()
+    restored.restore(site.snapshot())
+    assert restored.state.site == site.state.site == Site(2, "promoting", synced_at=5)
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_staging_queue_takes_over_the_name_and_the_bindings(is_rolled_back: bool) -> None:
+    standby = new_site(role="standby")
+    replicate(
+        standby,
+        add_queue("/", "orders"),
+        commands.bind(BINDING, ""),
+        add_queue(CONSOLE_VHOST, STAGING_PREFIX + "9"),
+    )
+    retirement = {"group": 1, "successor": 2, "type": "quorum", "is_rolled_back": is_rolled_back}
+    replicate(standby, {"op": "retire_queue", **retirement})
+    retained = {(1, ROLLBACK_VHOST, "1.orders")} if is_rolled_back else set()
+    assert {(q.group, q.vhost, q.name) for q in standby.state.queues()} == {(2, "/", "orders"), *retained}
+    assert list(standby.state.vhosts["/"].bindings) == [BINDING]
+
+
+def test_promotion_deletes_the_staging_queues() -> None:
+    standby = new_site(role="standby")
+    replicate(standby, add_queue("/", "orders"), add_queue(CONSOLE_VHOST, STAGING_PREFIX + "9"))
+    apply(standby, commands.change_site(1, site_pair.promote(standby.state.site)))
+    assert [queue.name for queue in standby.state.queues()] == ["orders"]
+
+
+REPORT = SiteReport("b", "", 0, 0, (), "primary", 3, None, False, "", "")
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "role"),
+    [
+        ({"role": "primary", "epoch": 2}, {}, "fenced"),
+        ({"role": "draining", "epoch": 2}, {}, "fenced"),
+        ({"role": "primary", "epoch": 2}, {"role": "promoting"}, "fenced"),
+        ({"role": "primary", "epoch": 4}, {}, "primary"),
+        ({"role": "demoted", "epoch": 2, "switchover": "x"}, {"switchover": "x"}, "standby"),
+        ({"role": "demoted", "epoch": 2, "switchover": "x"}, {}, "fenced"),
+        ({"role": "demoted", "epoch": 3, "switchover": "x"}, {"role": "standby"}, "demoted"),
+        ({"role": "demoted", "epoch": 3, "switchover": "x"}, {"declined_switchover": "y"}, "demoted"),
+        ({"role": "demoted", "epoch": 3, "switchover": "x"}, {"declined_switchover": "x"}, "primary"),
+        ({"role": "standby", "epoch": 2}, {"role": "fenced"}, "standby"),
+        ({"role": "primary", "epoch": 3}, {"cluster": "b"}, "fenced"),
+        ({"role": "primary", "epoch": 3}, {"cluster": "0"}, "primary"),
+    ],
+)
+def test_role_after_a_report(own: dict[str, Any], other: dict[str, Any], role: str) -> None:
+    site = Site(**own)
+    assert site.with_changes(site_pair.react(site, "a", replace(REPORT, **other))).role == role
+
+
+def test_promotion_of_a_demoted_site_outranks_the_completed_switchover() -> None:
+    assert site_pair.next_epoch(Site(role="demoted", epoch=3)) > site_pair.next_epoch(
+        Site(role="standby", epoch=3)
+    )
+
+
+@pytest.mark.parametrize(("known_limit", "is_acknowledged"), [(5.0, True), (5.0, False), (None, True)])
+def test_lag_limit_applies_once_the_standby_knows_it(
+    known_limit: float | None, is_acknowledged: bool
+) -> None:
+    report = replace(REPORT, role="standby", max_lag_s=known_limit)
+    changes = site_pair.react(Site(epoch=3, max_lag_s=5.0), "a", report, is_acknowledged=is_acknowledged)
+    assert ("is_lag_enforced" in changes) == (known_limit is not None and is_acknowledged)
