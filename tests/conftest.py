@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -36,6 +37,8 @@ settings.load_profile("shared machine")
 
 SINGLE_WORKER_FOLDERS: Final = ("tests/peers/", "tests/cluster/conformance/", "tests/containers/")
 """Folders whose tests share processes that are slow to start, or overload a small machine if they run together."""
+TEST_FRAME_SLOTS: Final = 1 << 16
+"""512 KiB. Chunk sizes are powers of two, so about as much again remains free."""
 SQLITE: Final = console.DATABASES["default"]["ENGINE"] == "django.db.backends.sqlite3"
 
 
@@ -60,6 +63,19 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000, 10, 20)
     gc.enable()
+
+
+def _run_in_large_frame(test: pytest.Function, run: Callable[..., None] = pytest.Function.runtest) -> None:
+    """Run a test in a frame of ``TEST_FRAME_SLOTS``, for which CPython allocates a large chunk of stack.
+
+    CPython maps its stack in chunks of 16 KiB, and unmaps a chunk as soon as its first frame returns. Django's deep
+    calls cross these boundaries constantly. The frames of the test fit into the rest of the large chunk.
+    """
+    run(test)
+
+
+_run_in_large_frame.__code__ = _run_in_large_frame.__code__.replace(co_stacksize=TEST_FRAME_SLOTS)
+pytest.Function.runtest = _run_in_large_frame  # type: ignore[method-assign,assignment]  # A hook wrapper is suspended while the test runs.
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
