@@ -38,13 +38,17 @@ def _reset_locale() -> Iterator[None]:
 
 
 @pytest.fixture
-def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+def fake(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
     """Return a fake cluster that replaces the embedded one."""
     cluster = FakeCluster(queue("hello"), queue("orders", leader="node2"), queue("invoices", vhost="billing"))
     monkeypatch.setitem(adapters.ADAPTER_FACTORIES, adapters.EMBEDDED, lambda options: cluster)
-    monkeypatch.setattr(watcher, "_watchers", {})
+    watchers: dict[int, watcher.ClusterWatcher] = {}
+    monkeypatch.setattr(watcher, "_watchers", watchers)
     monkeypatch.setattr(query_cache, "_entries", {})
-    return cluster
+    yield cluster
+    # Each watcher has a thread and three file descriptors, and samples its state until it is stopped.
+    for started in list(watchers.values()):
+        started.stop()
 
 
 @pytest.fixture

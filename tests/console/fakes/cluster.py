@@ -106,7 +106,7 @@ class FakeCluster(Cluster):
         self.transfers.append((vhost, name, target))
         if self.transfer_error is not None:
             raise self.transfer_error
-        to = target or "node2"
+        to = target or ("node1" if before.leader == "node2" else "node2")
         replicas = tuple(replace(r, role="leader" if r.node == to else "follower") for r in before.replicas)
         leader_change = LeaderChange(time.time(), before.leader, to, 12.4, "transfer")
         self.put(

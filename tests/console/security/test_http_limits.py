@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import shutil
 import socket
 import sqlite3
 import subprocess
@@ -29,13 +30,11 @@ from datetime import timedelta
 import daphne.cli, django
 django.setup()
 from django.contrib.auth.models import Group
-from django.core.management import call_command
 from django.test import Client
 from django.utils import timezone
 from mqconsole import http_limits
 from mqconsole.accounts.models import ApiToken, User
 
-call_command("migrate", verbosity=0)
 for role in ("viewer", "operator", "admin"):
     user, client = User.objects.create_user(role), Client()
     user.groups.add(Group.objects.get(name=role))
@@ -89,8 +88,9 @@ class Server:
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def server(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Iterator[Server]:
     home = tmp_path_factory.mktemp("home")
+    shutil.copy(migrated, home / "console.sqlite3")
     env = os.environ | {
         "MQ_HOME": str(home),
         "DATABASE_URL": "",

@@ -221,12 +221,14 @@ def test_django_admin_denies_other_roles_for_every_method(
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("role", ROLES)
 def test_live_pages_require_the_permission_of_their_page(
-    fake: FakeCluster, create_user: Callable[[str], User], role: str
+    fake: FakeCluster, create_user: Callable[[str], User], role: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Connect to the WebSocket of every live page."""
     from asgiref.sync import async_to_sync
     from django.core.management import call_command
 
+    # Otherwise each page waits for the hub's next iteration.
+    monkeypatch.setattr("monitoring.websockets.hub.MAX_RENDERS_PER_S", 100.0)
     if not Cluster.objects.filter(slug="local").exists():
         Cluster.objects.create(slug="local", name="local")
     call_command("migrate", verbosity=0)

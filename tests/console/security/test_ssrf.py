@@ -139,7 +139,7 @@ def server(settings: Any) -> Iterator[Server]:
     settings.MQ_OUTGOING_ALLOWED = ["127.0.0.1"]
     http_server = Server()
     http_server.handle_error = lambda *args: None  # type: ignore[method-assign]  # clients here hang up on purpose
-    thread = threading.Thread(target=http_server.serve_forever, daemon=True)
+    thread = threading.Thread(target=http_server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     yield http_server
     http_server.shutdown()

@@ -70,7 +70,7 @@ def span_collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[SpanCollector]:
             """Suppress the request log."""
 
     server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
     tracing.start()
