@@ -67,9 +67,11 @@ nav:
           - drills.md
           - rabbitmq.md
           - automation.md
-      - Backups:
+      - Backups and recovery:
+          - disaster-recovery.md
           - backups.md
           - point-in-time-restore.md
+          - standby.md
           - disk-damage.md
       - Access:
           - access.md

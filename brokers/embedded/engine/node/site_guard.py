@@ -20,6 +20,8 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.node.clocks import boot_time_ns
 
 LAG_EXCEEDED = "the standby site has not acknowledged within the lag limit"
+REFUSE_CLIENTS_AFTER_S = 60.0
+"""A primary that the lag limit has blocked for this long refuses clients, so that they try the other site."""
 
 
 def monotonic_s() -> float:
@@ -38,6 +40,7 @@ class SiteGuard:
         """Incremented whenever the replicated definitions may have changed. Valid only in this process."""
         self._last_progress = (0, monotonic_s())
         """The standby's ``synced_at``, and a time at or after its commit."""
+        self._unblocked_at = monotonic_s()
         self._changed = asyncio.Event()
 
     @property
@@ -53,8 +56,18 @@ class SiteGuard:
     def is_active(self) -> bool:
         return self._metadata.state.site.role == "primary" and not self.is_lag_exceeded()
 
+    def refusal(self) -> str:
+        """Return the reason why applications may not connect, or an empty string."""
+        if self.site.role != "primary":
+            return self.site.refusal()
+        if self.is_lag_exceeded() and monotonic_s() - self._unblocked_at >= REFUSE_CLIENTS_AFTER_S:
+            return f"{LAG_EXCEEDED}, and may have been promoted; connect to the active site"
+        return ""
+
     def tick(self) -> None:
-        """Note the time at which the standby's progress was last committed."""
+        """Note when the primary was last allowed to serve, and when the standby's progress was last committed."""
+        if self.site.key and not self.is_lag_exceeded():
+            self._unblocked_at = monotonic_s()
         if self.site.synced_at != self._last_progress[0]:
             self._last_progress = self.site.synced_at, monotonic_s()
 

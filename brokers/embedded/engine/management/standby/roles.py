@@ -188,8 +188,10 @@ class SiteApi(SiteComponent):
         await self._guard.wait_for_change(site.version, STEP_INTERVAL_S)
 
     async def advance(self) -> None:
-        """Take the next step of a switchover or a forced promotion."""
+        """Take the next step of a switchover or a forced promotion, or close the clients of a blocked primary."""
         site = self._site
+        if site.role == "primary" and (refusal := self._guard.refusal()):
+            self._broker.disconnect_applications(refusal)
         try:
             if self._is_coordinator and site.role == "draining":
                 await self._demote(site)

@@ -100,6 +100,7 @@ class NodeBroker:
         self._metadata = metadata
         self._replies = replies
         self._isolation = isolation
+        self._guard = cluster.guard
         self.requests = Requests(scheduler.running_time, isolation.should_refuse_requests)
         self.connections = connections
         """Open connections and their IDs."""
@@ -236,9 +237,9 @@ class NodeBroker:
         self.topology.await_lease(create)
 
     def _check_available(self, vhost: str) -> None:
-        """Raise ``AmqpError`` 320 if this node is isolated or drained of its clients, or is not on the primary."""
-        if (site := self._metadata.state.site).role != "primary" and vhost not in LOCAL_VHOSTS:
-            raise errors.connection_forced(site.refusal())
+        """Raise ``AmqpError`` 320 if this node is isolated or drained of its clients, or its site is not active."""
+        if vhost not in LOCAL_VHOSTS and (refusal := self._guard.refusal()):
+            raise errors.connection_forced(refusal)
         if self._isolation.is_isolated:
             raise errors.connection_forced(self._isolation.reason)
         node = self._metadata.state.nodes.get(self._me)
