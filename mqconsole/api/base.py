@@ -64,7 +64,7 @@ class ResponseSchema(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _use_plain_strings(cls, value: object) -> object:
+    def _convert_str_subclasses(cls, value: object) -> object:
         """Convert ``str`` subclasses to plain ``str``: Pydantic rejects surrogate escapes in a subclass."""
         return map_strings(value, str.__str__)
 

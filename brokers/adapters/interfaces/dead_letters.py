@@ -68,7 +68,10 @@ class RedriveTarget:
 
 
 def edited_properties(properties: Mapping[str, Any], edit: Mapping[str, Any] | None) -> Mapping[str, Any]:
-    """Return the AMQP properties for a redriven message: the user's ``edit`` if given, else the originals."""
+    """Return the AMQP properties for a redriven message: ``edit["properties"]``, or ``properties`` if unedited.
+
+    An edit replaces all original properties. If it has no ``"properties"`` key, the result is empty.
+    """
     return properties if edit is None else edit.get("properties") or {}
 
 

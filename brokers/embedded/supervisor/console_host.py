@@ -52,7 +52,10 @@ def request_takeover(home: Path) -> None:
 
 
 def cancel_takeover(home: Path) -> None:
-    """Withdraw the request to move the console here. At a later start, this machine's database may be outdated."""
+    """Delete the request to move the console to this machine, if there is one.
+
+    A request is valid for one start only. Otherwise, a later start could take over with an outdated database.
+    """
     (home / _TAKEOVER_FILE).unlink(missing_ok=True)
 
 

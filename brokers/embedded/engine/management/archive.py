@@ -118,12 +118,12 @@ class ArchiveApi(ManagementApi):
                 parts.append(piece)
                 size += len(piece)
                 if skip + len(piece) < len(raw):
-                    return _read_result(parts, at, skip + len(piece))
+                    return _build_archive_chunk(parts, at, skip + len(piece))
                 skip = 0
                 at = entry.index + 1
                 if size >= limit:
                     break
-        return _read_result(parts, at, 0)
+        return _build_archive_chunk(parts, at, 0)
 
     async def do_archive_open(self, command: api.ArchiveOpen) -> api.BaseSnapshot:
         group = command.group
@@ -157,5 +157,5 @@ class ArchiveApi(ManagementApi):
         return [self._directory.node_name(node) for node in nodes]
 
 
-def _read_result(parts: list[bytes], at: int, skip: int) -> api.ArchiveChunk:
+def _build_archive_chunk(parts: list[bytes], at: int, skip: int) -> api.ArchiveChunk:
     return {"data": base64.b64encode(b"".join(parts)).decode("ascii"), "at": at, "skip": skip}
