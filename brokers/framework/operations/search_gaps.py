@@ -34,6 +34,8 @@ def _reason(gap: str) -> str:
                 "name=value terms do not apply to JSON bodies that are larger than %s KiB or nested too deeply; "
                 "search for the value alone"
             ) % (MAX_JSON_BYTES >> 10)
+        case SearchGap.TOO_MANY_OCCURRENCES:
+            return _("the search terms occur too often inside other words; use longer terms")
         case SearchGap.BINARY_FORMAT:
             return _("in MessagePack, Avro and Protobuf bodies only strings are found, not numbers or fields")
         case SearchGap.NOT_READ:

@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.routing.delayed import get_delay_ms
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.history import LogPrefilter, StoredMessage
 from brokers.embedded.engine.management.messages import MAX_RESPONSE_BYTES
+from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
@@ -33,7 +34,7 @@ MAX_PAGE_SIZE = 500
 SEARCH_TIME_LIMIT_S = 1.5
 """Time limit of one call. The caller continues from the returned position."""
 MAX_INLINE_SEARCH_BYTES = 1 << 10
-"""Larger bodies are searched in a thread, because parsing their fields could block the event loop."""
+"""Larger messages are searched in a thread, because parsing their fields could block the event loop."""
 MAX_SCANNED_MESSAGES = 20_000
 """Maximum number of messages scanned per call. The next call continues from there."""
 
@@ -66,7 +67,8 @@ class BrowseSelection:
         If the message could not be searched completely, count the reason in ``gaps``.
         """
         if self.search and (
-            len(message.body) > MAX_INLINE_SEARCH_BYTES or needs_decoding(message.header, message.body)
+            len(message.header) + len(message.body) > MAX_INLINE_SEARCH_BYTES
+            or needs_decoding(message.header, message.body)
         ):
             is_match, gap = await asyncio.to_thread(self.search.examine, *message[2:])
         else:
@@ -84,7 +86,7 @@ async def scan(replica: QueueReplica, selection: BrowseSelection) -> AsyncIterat
     The search only prefilters, and causes are ignored, so callers must still check ``selection.matches``.
     """
     finder = LogPrefilter(replica, selection.search)
-    scanned = 0
+    scanned, pacer = 0, Pacer()
     for first, end in _selected_ranges(replica, selection):
         position = first
         while position < end:
@@ -107,6 +109,7 @@ async def scan(replica: QueueReplica, selection: BrowseSelection) -> AsyncIterat
                 candidates = finder.candidates(messages, low - base, high - base)
             for offset, message in candidates:
                 yield StoredMessage(base + offset, messages.stamp, *message)
+                await pacer.pace()  # The caller can need 100 ms to decode one large header.
             scanned += high - low
             position = high
             if scanned >= YIELD_AFTER_MESSAGES:
@@ -165,7 +168,7 @@ class BrowseApi(ManagementApi):
                 row |= wire_headers_of(message.header)
             if queue.info.type == DELAY_QUEUE:
                 row["due"] = (message.stamp + get_delay_ms(row["headers"])) / 1000
-            size += len(row["payload"])
+            size += len(row["payload"]) + len(message.header)
             rows.append(row)
         return {
             "messages": rows,

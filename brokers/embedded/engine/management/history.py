@@ -34,6 +34,7 @@ from brokers.embedded.engine.management.message_traces import (
     TraceReader,
 )
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.storage.search import find_matching_ranges
 
@@ -381,22 +382,22 @@ class HistoryApi(ManagementApi):
         complete = positions[0] >= replica.state.kept
         until = perf_counter() + SEARCH_TIME_LIMIT_S
         rows: list[Message] = []
+        pacer = Pacer()
         for first, end in to_runs(positions):
             traces = await self._traces.read(replica, first, end, until)
             complete &= traces.complete
             outcomes = self._outcomes(replica)
             async for messages in HistoryScan(replica, first, end, HistoryFilter()).entries():
-                rows += [
-                    {
-                        **message_to_json(message.route, message.header, message.body, max_body_bytes),
-                        **outcomes.describe(
-                            message.position, message.stamp, traces.steps_of(message.position)
-                        ),
-                        "position": message.position,
-                        "at": message.stamp / 1000,
-                    }
-                    for message in messages
-                ]
+                for position, stamp, route, header, body in messages:
+                    rows.append(
+                        {
+                            **message_to_json(route, header, body, max_body_bytes),
+                            **outcomes.describe(position, stamp, traces.steps_of(position)),
+                            "position": position,
+                            "at": stamp / 1000,
+                        }
+                    )
+                    await pacer.pace()
         return rows, complete
 
     def _outcomes(self, replica: QueueReplica) -> MessageOutcomes:

@@ -11,6 +11,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.messages.search import MessageSearch, as_text
+from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 
 ORDER = {"customer": "c-4242", "total": 12.5, "paid": True, "items": [{"sku": "A-1"}, {"sku": "B-2"}]}
 
@@ -131,6 +132,13 @@ def test_terms_match_whole_words_only() -> None:
         assert not MessageSearch.parse(name[1:] or "y").matches(join_route("", "q"), header, b"")
 
 
+def test_all_terms_share_one_work_limit_for_occurrences_inside_words() -> None:
+    body = b"b" * 5000 + b" b"
+    message = join_route("", "q"), encode_header(BasicProperties(), len(body)), body
+    assert MessageSearch.parse("b").examine(*message) == (True, None)
+    assert MessageSearch.parse("b " * 64).examine(*message) == (False, SearchGap.TOO_MANY_OCCURRENCES)
+
+
 def test_non_json_body_has_no_fields() -> None:
     assert not is_match("customer=c-4242", body=b'{"customer": "c-4242"')
     assert is_match("c-4242", body=b'{"customer": "c-4242"')
@@ -149,7 +157,9 @@ def test_most_selective_term_is_used_as_log_prefilter() -> None:
     assert MessageSearch.parse("tenant=t-77").hints == (b"t-77",), "a non-numeric value needs no binary hints"
 
 
-@pytest.mark.parametrize("text", ['"open', 'customer="c-4', "x" * 1001, "a=b " * 21])
+@pytest.mark.parametrize(
+    "text", ['"open', 'customer="c-4', "x" * 1001, "a=b " * 21, "a " * 65, "a" + "*" * 64, "a." * 64 + "b=c"]
+)
 def test_invalid_search_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="quotation mark|characters|fields"):
         MessageSearch.parse(text)

@@ -12,6 +12,7 @@ from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.queue import retention
 from brokers.embedded.engine.management.browse import BrowseSelection, scan
 from brokers.embedded.engine.management.history import HistoryScan
+from brokers.embedded.engine.node import pacing
 from tests.unit.engine.session.test_compactor import BODY_BYTES, Queue, Replica
 
 SEARCH = MessageSearch.parse('"*7 x*"')
@@ -49,6 +50,22 @@ def compact_log(queue: Queue) -> None:
     while queue.compactor.maybe_start(BODY_BYTES):
         queue.commit_moves(queue.propose_moves())
     queue.snapshot()
+
+
+def test_scan_yields_to_the_event_loop_after_each_slow_message(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run_scan() -> None:
+        turns: list[None] = []
+        count = 0
+        async for _ in scan(queue.replicas[0], BrowseSelection()):
+            assert len(turns) == count
+            asyncio.get_running_loop().call_soon(turns.append, None)
+            count += 1
+        assert count > 1
+
+    monkeypatch.setattr(pacing, "SLICE_S", 0)
+    asyncio.run(run_scan())
 
 
 def test_search_finds_unsettled_messages_during_compaction(queue: Queue) -> None:

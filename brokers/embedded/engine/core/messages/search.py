@@ -18,12 +18,16 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Final, NamedTuple
 
+from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap, decode_body
+from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.patterns.wildcards import matches_parts
 
 MAX_QUERY_CHARS: Final = 1000
+MAX_QUERY_PARTS: Final = 64
+"""The terms of a query, plus their wildcards and the dots in field names. Each needs a pass over a message."""
 MAX_NAMED_TERMS: Final = 20
 """Maximum number of ``name=value`` terms, because each one is checked against all fields of a message."""
 MAX_JSON_BYTES: Final = 256 << 10
@@ -98,17 +102,20 @@ class Term:
     def _escaped_parts(self) -> list[bytes]:
         return _to_bytes(_json_escape(self.value)).split(b"*")
 
-    def is_in(self, text: bytes, *, whole_words: bool = False) -> bool:
-        """Return whether the term occurs in the lowercase ``text``, optionally only as whole words."""
+    def is_in(self, text: bytes, budget: WorkBudget, *, whole_words: bool = False) -> bool:
+        """Return whether the term occurs in the lowercase ``text``, optionally only as whole words.
+
+        Each occurrence inside a word costs one step of ``budget``. Raises ``WorkLimitExceeded``.
+        """
         at_word_start, at_word_end = (
             whole_words and _WORD.match(self.value[offset:]) is not None for offset in (0, -1)
         )
         return _contains_in_order(
-            self._parts, text, at_word_start=at_word_start, at_word_end=at_word_end
+            self._parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
         ) or (
             self._escaped_parts != self._parts
             and _contains_in_order(
-                self._escaped_parts, text, at_word_start=at_word_start, at_word_end=at_word_end
+                self._escaped_parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
             )
         )
 
@@ -150,6 +157,12 @@ class MessageSearch:
             offset = match.end()
         if (named_count := sum(bool(term.name) for term in terms)) > MAX_NAMED_TERMS:
             raise ValueError(f"a search query may have at most {MAX_NAMED_TERMS} fields, not {named_count}")
+        part_count = sum(1 + term.value.count("*") + term.name.count(".") for term in terms)
+        if part_count > MAX_QUERY_PARTS:
+            raise ValueError(
+                f"a search query may have at most {MAX_QUERY_PARTS} terms, wildcards and nested fields, "
+                f"not {part_count}"
+            )
         return cls(tuple(terms))
 
     def __bool__(self) -> bool:
@@ -170,7 +183,10 @@ class MessageSearch:
         if not self.terms:
             return MATCH
         decoded = decode_body(header, body)
-        result = self._examine_decoded(route, header, decoded.data)
+        try:
+            result = self._examine_decoded(route, header, decoded.data)
+        except WorkLimitExceeded:
+            return SearchResult(False, SearchGap.TOO_MANY_OCCURRENCES)
         return result if result.is_match or decoded.gap is None else SearchResult(False, decoded.gap)
 
     def _examine_decoded(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
@@ -179,7 +195,10 @@ class MessageSearch:
             return NO_MATCH
         named = [term for term in self.terms if term.name]
         bare = [term for term in self.terms if not term.name]
-        if not all(term.is_in(text) for term in bare) or not _match_whole_words(bare, route, header, body):
+        budget = WorkBudget()
+        if not all(term.is_in(text, budget) for term in bare):
+            return NO_MATCH
+        if not _match_whole_words(bare, route, header, body, budget):
             return NO_MATCH
         if not named:
             return MATCH
@@ -211,7 +230,12 @@ def _packed_integer_hints(number: int) -> tuple[bytes, ...]:
 
 
 def _contains_in_order(
-    parts: list[bytes], text: bytes, *, at_word_start: bool = False, at_word_end: bool = False
+    parts: list[bytes],
+    text: bytes,
+    budget: WorkBudget,
+    *,
+    at_word_start: bool = False,
+    at_word_end: bool = False,
 ) -> bool:
     """Return whether ``text`` contains all ``parts`` in order, optionally at word boundaries.
 
@@ -226,6 +250,7 @@ def _contains_in_order(
                 at_word_end and number == last and text[offset + len(part) : offset + len(part) + 1].isalnum()
             )
         ):
+            budget.spend(1)
             offset = text.find(part, offset + 1)
         if offset < 0:
             return False
@@ -233,7 +258,9 @@ def _contains_in_order(
     return True
 
 
-def _match_whole_words(terms: list[Term], route: bytes, header: bytes, body: bytes) -> bool:
+def _match_whole_words(
+    terms: list[Term], route: bytes, header: bytes, body: bytes, budget: WorkBudget
+) -> bool:
     """Return whether all ``terms`` occur in the message as whole words.
 
     Binary header bytes can look like letters, so the header must be decoded. That is slow, and is done only
@@ -243,16 +270,16 @@ def _match_whole_words(terms: list[Term], route: bytes, header: bytes, body: byt
         return True
     names = [_to_bytes(name) for name in split_route(route)]
     text = b"\0".join((*names, body)).lower()
-    unmatched = [term for term in terms if not term.is_in(text, whole_words=True)]
+    unmatched = [term for term in terms if not term.is_in(text, budget, whole_words=True)]
     if not unmatched:
         return True
     raw = header.lower()
-    if any("*" not in term.value and not term.is_in(raw) for term in unmatched):
+    if any("*" not in term.value and not term.is_in(raw, budget) for term in unmatched):
         return False
     properties = decode_properties(header)
     header_texts = _iter_strings([properties.headers, *(getattr(properties, name) for name in _PROPERTIES)])
     text = b"\0".join((*names, *header_texts, body)).lower()
-    return all(term.is_in(text, whole_words=True) for term in unmatched)
+    return all(term.is_in(text, budget, whole_words=True) for term in unmatched)
 
 
 def _iter_strings(value: object) -> Iterator[bytes]:

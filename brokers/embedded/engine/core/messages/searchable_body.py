@@ -41,6 +41,7 @@ class SearchGap(StrEnum):
 
     TOO_LARGE = "too-large"
     FIELDS_TOO_LARGE = "fields-too-large"
+    TOO_MANY_OCCURRENCES = "too-many-occurrences"
     UNDECODABLE = "undecodable"
     BINARY_FORMAT = "binary-format"
     NOT_READ = "not-read"
