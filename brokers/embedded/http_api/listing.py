@@ -84,7 +84,8 @@ def _filter_by_name(request: Request, items: list[Document]) -> list[Document]:
     """Return the items that match ``name``, ignoring case."""
     name = request.query.get("name", "")
     if not request.flag("use_regex"):
-        return [item for item in items if name.lower() in item.get("name", "").lower()]
+        name = name.lower()
+        return [item for item in items if name in item.get("name", "").lower()]
     if len(name) > MAX_PATTERN_CHARS:
         raise bad_request(
             f"The regular expression has {len(name)} characters; use at most {MAX_PATTERN_CHARS}"

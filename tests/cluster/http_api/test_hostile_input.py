@@ -58,6 +58,19 @@ def test_messages_are_not_size_limited_or_recorded(api: httpx.Client, cluster: C
     assert {row["resource"] for row in rows if row["name"] == "HTTP API" and row not in earlier} == {"queue"}
 
 
+def test_fetched_messages_do_not_multiply_in_json(api: httpx.Client) -> None:
+    def fetch(queue: str, count: int, **fields: object) -> list[dict[str, object]]:
+        api.put(f"queues/%2F/{queue}", json={}).raise_for_status()
+        for _ in range(count):
+            api.post(PUBLISH, json={**MESSAGE, "routing_key": queue, **fields}).raise_for_status()
+        get = {"count": count, "ackmode": "ack_requeue_false", "encoding": "auto"}
+        return list(api.post(f"queues/%2F/{queue}/get", json=get).json())
+
+    assert fetch("small", 1, payload="\0")[0]["payload_encoding"] == "string"
+    assert fetch("zeros", 1, payload="\0" * (1 << 20))[0]["payload_encoding"] == "base64"
+    assert len(fetch("headers", 20, properties={"headers": {"x": "x" * 120_000}})) == 18
+
+
 def test_label_that_is_not_utf_8_does_not_fail_a_scrape() -> None:
     exposition = Exposition()
     exposition.add_sample("metric", "", 1, {"vhost": "a\udc80"})

@@ -7,12 +7,15 @@ form ``peer:port -> local:port``.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import to_builtins
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.messages.table_values import arguments_to_json
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.messages.table_values import Arguments, arguments_to_json
+from brokers.embedded.engine.core.metadata.table_limits import check_table_size
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.clients import (
@@ -33,7 +36,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.consumer_timeouts import AckTimeouts
 
 BATCH_SIZE = 250
-"""A node's batch ends with the connection that brings it to this many rows."""
+"""A node's batch ends with the connection that brings it to this many rows, or with this many consumers."""
+CURSOR_STRIDE = 1 << 32
+"""A cursor for consumers is a connection's serial number times this, plus the number of its listed consumers."""
 
 
 class ClientDetailsApi(ManagementApi):
@@ -65,17 +70,16 @@ class ClientDetailsApi(ManagementApi):
         kind, cursor, me = command.kind, command.after, str(self._local.me.id)
         if cursor and me not in cursor:
             return {"rows": [], "last": None}
-        queue = command.queue
+        if kind == "consumers":
+            return await self._consumer_batch(command, cursor.get(me, 0))
         batch, size, last = [], 0, None
         async for socket in self._matching(command, cursor.get(me, 0)):
-            if row_count := _row_count(socket, kind, queue):
+            if row_count := len(socket.connection.channels) if kind == "channels" else 1:
                 batch.append(socket)
                 size += row_count
             if size >= BATCH_SIZE:
                 last = _serial(socket)
                 break
-        if kind == "consumers":
-            return {"rows": await self._consumer_rows(batch, queue), "last": last}
         rows = []
         async for socket, meter in self._client_rows.measure(lambda: filter(_is_open, batch)):
             if kind == "connections":
@@ -86,6 +90,19 @@ class ClientDetailsApi(ManagementApi):
                     for channel in socket.connection.channels.values()
                 ]
         return {"rows": rows, "last": last}
+
+    async def _consumer_batch(self, command: api.ClientDetailsHere, cursor: int) -> api.LocalClientBatch:
+        serial, listed = divmod(cursor, CURSOR_STRIDE)
+        batch: list[Consumer] = []
+        last = None
+        async for socket in self._matching(command, serial - 1):
+            first = listed if _serial(socket) == serial else 0
+            end = first + BATCH_SIZE - len(batch)
+            batch += islice(_consumers(socket, command.queue), first, end)
+            if len(batch) == BATCH_SIZE:
+                last = _serial(socket) * CURSOR_STRIDE + end
+                break
+        return {"rows": await self._consumer_rows(batch), "last": last}
 
     async def _matching(self, command: api.ClientDetailsHere, after: int) -> AsyncIterator[AmqpSocket]:
         """Yield the matching connections in the order in which they were opened."""
@@ -108,7 +125,7 @@ class ClientDetailsApi(ManagementApi):
         return {
             **to_builtins(connection_row(self._local.me.name, socket, meter)),
             "address": connection.peer,
-            "client_properties": arguments_to_json(connection.client_properties),
+            "client_properties": _listed_table(connection.client_properties),
             "channel_max": connection.channel_max,
             "frame_max": connection.frame_max,
             "tls_session": socket.tls_session,
@@ -124,8 +141,7 @@ class ClientDetailsApi(ManagementApi):
             "uncommitted_acks": 0 if tx is None else tx.settlement_count,
         }
 
-    async def _consumer_rows(self, sockets: list[AmqpSocket], queue: str) -> list[Row]:
-        consumers = [consumer for socket in sockets for consumer in _consumers(socket, queue)]
+    async def _consumer_rows(self, consumers: list[Consumer]) -> list[Row]:
         settings = (self._queues.settings(group_of(consumer)) for consumer in consumers)
         active = {}
         if any(queue_settings is not None and queue_settings.single_active for queue_settings in settings):
@@ -147,7 +163,7 @@ class ClientDetailsApi(ManagementApi):
             "no_ack": consumer.no_ack,
             "exclusive": consumer.exclusive,
             "prefetch": consumer.own_prefetch,
-            "arguments": arguments_to_json(consumer.arguments),
+            "arguments": _listed_table(consumer.arguments),
             "timeout_ms": self._ack_timeouts.timeout_of(consumer),
             "activity": "up" if single_active is None else "single_active" if is_active else "waiting",
         }
@@ -167,10 +183,13 @@ def _serial(socket: AmqpSocket) -> int:
     return int(socket.id.rpartition("-")[2])
 
 
-def _row_count(socket: AmqpSocket, kind: str, queue: str) -> int:
-    if kind == "consumers":
-        return sum(1 for _ in _consumers(socket, queue))
-    return len(socket.connection.channels) if kind == "channels" else 1
+def _listed_table(table: Arguments) -> dict[str, object]:
+    """Encode a client's table, unless it is so large that a batch of them could stall the node."""
+    try:
+        check_table_size(table, "a listed table")
+    except AmqpError:
+        return {"truncated": True}
+    return arguments_to_json(table)
 
 
 def _consumers(socket: AmqpSocket, queue: str) -> Iterator[Consumer]:

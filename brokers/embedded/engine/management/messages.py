@@ -36,6 +36,8 @@ from brokers.embedded.engine.node.pacing import Pacer
 
 MAX_RESPONSE_BYTES = 16 << 20
 """Maximum total size of the bodies in one response."""
+HEADER_WEIGHT: Final = 8
+"""A header counts this many times toward that size, because one byte of it can become 12 bytes of JSON."""
 CONFIRM_TIMEOUT_S = 15.0
 """Time for the target queues to commit a published message."""
 MAX_GET_COUNT: Final = 10_000
@@ -146,7 +148,7 @@ class MessagesApi(ManagementApi):
             if not isinstance(reply, m.BasicGetOk):
                 break
             content = await connection.receive_content(max_body_bytes)
-            total_bytes += len(content.header) + len(content.body)
+            total_bytes += HEADER_WEIGHT * len(content.header) + len(content.body)
             if total_bytes > MAX_DATA_BYTES:
                 raise bad_params(
                     f"the messages exceed the response limit of {MAX_DATA_BYTES} bytes; truncate them"

@@ -28,6 +28,9 @@ _OUTCOMES: Final[dict[str, api.GetOutcome]] = {
     "reject_requeue_false": "reject",
 }
 """The settlement of fetched messages for each ``ackmode``."""
+MAX_ESCAPED_BYTES: Final = 1 << 20
+"""If the fetched messages are larger, a body with many control characters is sent as Base64."""
+_CONTROL_BYTES: Final = bytes(range(32)).translate(None, b"\t\n\r") + b"\x7f"
 
 
 class _Declaration(BaseModel):
@@ -97,8 +100,10 @@ def get_messages(request: Request, vhost: str, name: str) -> Response:
         raise bad_request("Unsupported encoding. Please use auto or base64.")
     command = api.GetMessages(name, body.count, _OUTCOMES[body.ackmode], body.truncate, vhost=vhost)
     result = transfer_messages(request, command)
-    data = BytesIO(result["data"])
-    return Response([_message_document(row, data, body.encoding) for row in result["messages"]])
+    data, is_large = BytesIO(result["data"]), len(result["data"]) > MAX_ESCAPED_BYTES
+    return Response(
+        [_message_document(row, data, body.encoding, is_large=is_large) for row in result["messages"]]
+    )
 
 
 @routes.add("GET", "aliveness-test/{vhost}")
@@ -113,9 +118,12 @@ def _require_queue(request: Request, vhost: str, name: str) -> None:
         raise missing_resource("queue_not_found")
 
 
-def _message_document(row: api.FetchedMessage, data: BytesIO, encoding: str) -> Document:
+def _message_document(row: api.FetchedMessage, data: BytesIO, encoding: str, *, is_large: bool) -> Document:
     """Format a message of ``get_messages``, whose header and body are next in ``data``."""
     header, body = data.read(row["header_bytes"]), data.read(row["body_bytes"])
+    # Each control character becomes six bytes.
+    if is_large and len(body.translate(None, _CONTROL_BYTES)) < len(body) * 3 // 4:
+        encoding = "base64"
     properties = decode_properties(header)
     values = ((field.name, getattr(properties, field.name)) for field in fields(properties))
     return {

@@ -19,6 +19,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
 from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
+from brokers.embedded.engine.management import client_details
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
@@ -351,6 +352,46 @@ def test_the_arguments_of_a_binding_are_limited(run: Run) -> None:
         client.send(m.QueueBind("q", "amq.headers", arguments={"list": [1] * 300}))
         assert "too many values" in (await client.expect(m.ChannelClose)).reply_text
 
+    run(scenario)
+
+
+def test_stored_tables_are_limited_by_their_size_as_json(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        arguments: dict[str, object] = {"text": "\x01" * 2000}
+        await (await broker.connect()).call(m.QueueDeclare("q"))
+        for method in (
+            m.QueueDeclare("large", arguments=arguments),
+            m.ExchangeDeclare("large", arguments=arguments),
+            m.QueueBind("q", "amq.headers", arguments=arguments),
+        ):
+            client = await broker.connect()
+            client.send(method)
+            assert "too many bytes" in (await client.expect(m.ChannelClose)).reply_text
+        with pytest.raises(ControlError, match="too many bytes"):
+            await broker.call("set_policy", name="p", pattern="", definition={"ha-mode": "\x01" * 2000})
+
+    run(scenario)
+
+
+def test_consumers_are_listed_in_batches_and_without_large_arguments(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        tables: list[dict[str, object]] = [{"small": 1}, {"list": [None] * 1000}, {"text": "x" * 10_000}]
+        for client in (await broker.connect(), await broker.connect()):
+            await client.call(
+                m.QueueDeclare("q"), *(m.BasicConsume("q", arguments=table) for table in tables)
+            )
+        listed: list[object] = []
+        batch: Any = {"next": {}}
+        for size in (2, 2, 2, 0):
+            batch = await broker.call("client_details", kind="consumers", after=batch["next"])
+            assert len(batch["rows"]) == size
+            listed += [row["arguments"] for row in batch["rows"]]
+        assert listed == [{"small": 1}, {"truncated": True}, {"truncated": True}] * 2
+        assert not batch["next"]
+
+    monkeypatch.setattr(client_details, "BATCH_SIZE", 2)
     run(scenario)
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.table import encode_table
-from brokers.embedded.engine.core.metadata.table_limits import check_value_count
+from brokers.embedded.engine.core.metadata.table_limits import check_table_size
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
@@ -168,15 +168,11 @@ def check_policy(policy: Policy, operator: bool) -> None:
 
 def _check_definition_size(definition: Mapping[str, object]) -> None:
     """Limit a definition, because the statistics of every matching queue contain a copy of it."""
-    check_value_count(definition, MAX_DEFINITION_VALUES, "the definition of a policy")
+    check_table_size(definition, "the definition of a policy", MAX_DEFINITION_VALUES, MAX_DEFINITION_BYTES)
     try:
-        size = len(encode_table(definition))
+        encode_table(definition)
     except ValueError as error:
         raise errors.precondition_failed(f"invalid policy definition: {error}") from error
-    if size > MAX_DEFINITION_BYTES:
-        raise errors.precondition_failed(
-            f"the definition of a policy has {size} bytes; use at most {MAX_DEFINITION_BYTES}"
-        )
 
 
 def _validate_setting(key: str, value: object) -> str | None:
