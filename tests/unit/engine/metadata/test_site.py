@@ -117,6 +117,23 @@ def test_standby_follows_additions_changes_and_removals() -> None:
     assert state.cluster_name("") == "second site"
 
 
+def test_deleted_vhost_with_queues_needs_no_further_commands() -> None:
+    primary, standby = new_site(), new_site(role="standby")
+    replicate(
+        standby,
+        commands.set_vhost("old"),
+        commands.set_deletion_protection("old", True),
+        add_queue("old", "orders"),
+    )
+    for has_commands in (True, False):
+        changes = DefinitionChanges(standby.state)
+        for line in set(encode_definitions(standby.state)).difference(encode_definitions(primary.state)):
+            changes.remove(line)
+        assert bool(changes.after_queues()) == has_commands
+        replicate(standby, *changes.after_queues())
+    assert list(standby.state.vhosts["old"].queues) == ["orders"]
+
+
 def test_transient_queues_are_not_replicated() -> None:
     primary = new_site()
     before = list(encode_definitions(primary.state))

@@ -195,7 +195,8 @@ class DefinitionChanges:
         """Record a definition that only this site has. Call this after all additions."""
         command, key = _decode(line)
         op, removal = command["op"], _KINDS[command["op"]].removal
-        if removal is None:
+        # A virtual host that waits for its deletion keeps its settings, so a removal without effect would repeat.
+        if removal is None or removal.items() <= command.items():
             return
         if key not in self._additions[op]:
             if not self._has_messages(command):
