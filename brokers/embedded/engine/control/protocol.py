@@ -57,12 +57,14 @@ CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
 """The parameter with a console's fencing token. See ``management.console_host``."""
 SITE: Final = "site"
 SITE_INVITATION: Final = "site-invitation"
-"""The invitation IDs of the other site of a pair, and of a cluster that was invited to follow."""
+SITE_REHEARSAL: Final = "site-rehearsal"
+"""The invitation IDs of the other site of a pair, of an invited cluster, and of a cluster that copies a standby."""
 _COPY_METHODS: Final = ("site_definitions", "site_open", "site_read")
 INVITATION_METHODS: Final = {
     JOIN_SECRET: (JOIN, DISCOVER, ATTACH),
     SITE: (*_COPY_METHODS, "site_exchange", "site_poll", "site_term_histories", "standby_switchover"),
-    SITE_INVITATION: (*_COPY_METHODS, "site_pair"),
+    SITE_INVITATION: ("site_pair",),
+    SITE_REHEARSAL: _COPY_METHODS,
 }
 """The methods that each reusable credential permits. Any other invitation permits only ``JOIN``."""
 

@@ -34,7 +34,7 @@ def parse_address(address: str) -> tuple[str, int]:
 class SiteLink:
     """Calls any one node of the other site, with one connection for each concurrent call.
 
-    ``credential`` is ``SITE`` or ``SITE_INVITATION``. Only a cluster on loopback (no ``has_tls``) connects without
+    ``credential`` is one of the ``SITE*`` IDs. Only a cluster on loopback (no ``has_tls``) connects without
     TLS, and only to loopback. As in a join, the handshake proves ``key`` and detects a man in the middle.
     """
 

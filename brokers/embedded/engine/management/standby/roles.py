@@ -19,6 +19,7 @@ from brokers.embedded.engine.control.join_secret import check_presented_certific
 from brokers.embedded.engine.control.protocol import (
     SITE,
     SITE_INVITATION,
+    SITE_REHEARSAL,
     ControlError,
     auth_failed,
     bad_params,
@@ -92,7 +93,7 @@ class SiteApi(SiteComponent):
     def lookup_secret(self, hello: dict[str, Any]) -> bytes | None:
         """Return the secret with which the other site must authenticate. See ``auth.SecretLookup``."""
         site, links, credential = self._site, self._credentials.links, hello.get("invitation")
-        if credential not in (SITE, SITE_INVITATION):
+        if credential not in (SITE, SITE_INVITATION, SITE_REHEARSAL):
             return None
         if not self._local.has_joined:  # Its metadata may have an old key, or none.
             raise no_quorum(f"{self._local.me.name} is starting")
@@ -100,7 +101,9 @@ class SiteApi(SiteComponent):
             check_presented_certificate(hello, links.own_certificate)
         if credential == SITE and (not site.key or site.is_rehearsal):
             raise auth_failed("this cluster has no standby; pair the sites again with a new invitation")
-        if credential == SITE_INVITATION and not (
+        if credential == SITE_REHEARSAL and site.role != "standby":
+            raise auth_failed("only a standby can be copied for a rehearsal")
+        if credential != SITE and not (
             site.invitation_key and self._clock.now() < site.invitation_expires_at
         ):
             raise auth_failed("this invitation was already used or has expired; create a new one")
@@ -108,7 +111,7 @@ class SiteApi(SiteComponent):
 
     def _link(self) -> SiteLink:
         site = self._site
-        settings = site.other_addresses, SITE_INVITATION if site.is_rehearsal else SITE, site.key
+        settings = site.other_addresses, SITE_REHEARSAL if site.is_rehearsal else SITE, site.key
         if self._site_link is None or self._site_link.settings != settings:
             if self._site_link is not None:
                 self._site_link.close()

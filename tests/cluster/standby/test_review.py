@@ -1,0 +1,68 @@
+"""Rare situations in which a standby could stall, lose messages or disclose data."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import pytest
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import SITE_INVITATION, SITE_REHEARSAL, ControlError
+from brokers.embedded.engine.control.site_rows import SiteStatus
+from brokers.embedded.engine.management.standby.link import SiteLink
+from tests.cluster.clients import channel_on
+from tests.cluster.harness import Cluster
+
+MakeCluster = Callable[..., Cluster]
+ONE_REPLICA = {"x-quorum-initial-group-size": 1}
+
+
+def status(site: Cluster) -> SiteStatus:
+    return site.control.send(api.StandbyStatus())
+
+
+def follow(primary: Cluster, standby: Cluster, max_lag_s: float | None = None) -> None:
+    standby.control.send(api.StandbyFollow(primary.control.send(api.StandbyInvite(max_lag_s))["invitation"]))
+
+
+def wait_for_round(standby: Cluster) -> None:
+    """Wait until the standby has everything that the primary has confirmed so far."""
+    started_at = time.monotonic()
+
+    def is_synced() -> bool:
+        elapsed_s, age_s = time.monotonic() - started_at, status(standby).recovery_point_s
+        return age_s is not None and age_s < elapsed_s
+
+    standby.wait_for(is_synced, "a complete round")
+
+
+def publish(site: Cluster, queue: str, count: int = 1) -> None:
+    with channel_on(site, "node1") as channel:
+        channel.confirm_delivery()
+        for _ in range(count):
+            channel.basic_publish("", queue, b"message")
+
+
+@pytest.mark.parametrize("credential", [SITE_INVITATION, SITE_REHEARSAL])
+def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, credential: str) -> None:
+    primary = make_cluster(1).start()
+    primary.control.send(api.DeclareQueue(vhost="/", name="orders"))
+    address, _, key = primary.control.send(api.StandbyInvite())["invitation"].rpartition("/")
+    read = api.BackupRead(1, [], vhost="/", name="orders")
+
+    async def steal() -> None:
+        link = SiteLink([address], credential, key, has_tls=False)
+        try:
+            for command in (
+                api.SiteDefinitions(),
+                api.SiteOpen(vhost="/", name="orders"),
+                api.SiteRead(1, read),
+            ):
+                with pytest.raises(ControlError, match="permits only|only a standby"):
+                    await link.send(command)
+        finally:
+            link.close()
+
+    asyncio.run(steal())
