@@ -10,7 +10,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import SITE_INVITATION, SITE_REHEARSAL, ControlError
-from brokers.embedded.engine.control.site_rows import SiteStatus
+from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.management.standby.link import SiteLink
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
@@ -66,3 +66,22 @@ def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, creden
             link.close()
 
     asyncio.run(steal())
+
+
+def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluster: MakeCluster) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    follow(primary, standby, max_lag_s=2)
+    primary.wait_for(lambda: status(primary).is_lag_enforced, "the lag limit")
+    standby.close()
+    primary.wait_for(lambda: not status(primary).is_active, "the end of the lease")
+
+    def poll(number: int, acknowledged_nodes: list[int]) -> bool:
+        request = api.PollRequest(
+            number, number - 1, True, acknowledged_nodes, True, [], 0, ReplicationProgress()
+        )
+        primary.control.send(api.SitePollHere(request))
+        return status(primary).is_active
+
+    assert not poll(1, [])
+    assert not poll(2, [2, 3])  # The round was completed without this node, which has handled its poll late.
+    assert poll(3, [1])

@@ -62,13 +62,14 @@ class SourceHead(NamedTuple):
 class PollRequest:
     """A poll of the logs. ``positions`` has only the changes since the round ``previous``, unless ``is_full``.
 
-    ``is_previous_acknowledged`` states that the standby has committed that the previous round was complete.
+    If the standby has committed that the previous round was complete, ``acknowledged_nodes`` are those whose answers
+    it had received. Any other node may have handled that poll after the commit.
     """
 
     round: int
     previous: int
     is_previous_complete: bool
-    is_previous_acknowledged: bool
+    acknowledged_nodes: Sequence[int]
     is_full: bool
     positions: Sequence[ReadPosition]
     max_bytes: int

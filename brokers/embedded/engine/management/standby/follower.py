@@ -178,7 +178,7 @@ class Follower(SiteComponent):
             self._round + 1,
             self._round,
             self._is_complete,
-            self._is_acknowledged,
+            list(self._led_groups) if self._is_acknowledged else [],
             is_full,
             [
                 self._read_position(group)

@@ -103,7 +103,7 @@ class SourceApi(SiteComponent):
         is_next = request.previous == self._round and self.polled_at is not None
         if is_next and request.is_previous_complete:
             self.synced_at = self.polled_at
-        if is_next and request.is_previous_acknowledged and self.polled_at is not None:
+        if is_next and self._local.me.id in request.acknowledged_nodes and self.polled_at is not None:
             self._guard.acknowledged_at = self.polled_at
         self._round, self.polled_at, self.progress = request.round, monotonic_s(), request.progress
         if request.is_full:
