@@ -12,6 +12,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import SITE_INVITATION, SITE_REHEARSAL, ControlError
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.management.standby.link import SiteLink
+from brokers.embedded.engine.management.standby.source import MAX_FULL_LOG_ENTRIES
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
@@ -85,3 +86,18 @@ def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluste
     assert not poll(1, [])
     assert not poll(2, [2, 3])  # The round was completed without this node, which has handled its poll late.
     assert poll(3, [1])
+
+
+@pytest.mark.extended
+def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: MakeCluster) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(1, {"MQ_DISK_FREE_LIMIT": str(1 << 60)}).start()
+    primary.control.send(api.DeclareQueue(vhost="/", name="long"))
+    publish(primary, "long", MAX_FULL_LOG_ENTRIES + 1)
+    follow(primary, standby)
+    standby.wait_for(lambda: "cannot store" in status(standby).progress.problem, "the alarm")
+    for _ in range(20):
+        assert "copying" not in [queue.reason for queue in status(standby).progress.behind]
+        time.sleep(0.05)
+    standby.kill("node1")
+    standby.start_node("node1", {"MQ_DISK_FREE_LIMIT": "0"})
+    wait_for_round(standby)

@@ -426,7 +426,8 @@ class Follower(SiteComponent):
     # -- base snapshots -------------------------------------------------------------------------------
 
     def _start_copy(self, group: int) -> None:
-        if len(self._copies) < MAX_CONCURRENT_COPIES:
+        # Each attempt renews the primary's hold, which retains all later messages, even if its disk is low.
+        if len(self._copies) < MAX_CONCURRENT_COPIES and not self._alarms.blocked:
             source, position = self._definitions.queues[group], self._positions[group]
             copy = BaseSnapshotCopy(
                 source, position, self._link, self._standby_queues, lambda: self._alarms.blocked
