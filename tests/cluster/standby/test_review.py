@@ -101,3 +101,38 @@ def test_full_standby_does_not_make_the_primary_retain_messages(make_cluster: Ma
     standby.kill("node1")
     standby.start_node("node1", {"MQ_DISK_FREE_LIMIT": "0"})
     wait_for_round(standby)
+
+
+@pytest.mark.extended
+def test_standby_reports_an_idle_queue_that_it_has_lost(make_cluster: MakeCluster) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    follow(primary, standby)
+    for name in "abc":
+        primary.control.send(api.DeclareQueue(vhost="/", name=name, arguments=ONE_REPLICA))
+        publish(primary, name)
+    wait_for_round(standby)
+    standby.kill(next(node for node in map(standby.leader, "abc") if node != coordinator(standby)))
+    standby.wait_for(lambda: status(standby).progress.behind, "a queue without a leader", timeout=15)
+
+
+def coordinator(site: Cluster) -> str:
+    """Return the node that replicates. Only it has counted the queues."""
+    return next(
+        node
+        for node in site.running()
+        if site.control.call("site_status_here", node=node)["progress"]["queues"]
+    )
+
+
+@pytest.mark.extended
+def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_cluster: MakeCluster) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    follow(primary, standby)
+    for name in "abc":
+        primary.control.send(api.DeclareQueue(vhost="/", name=name, arguments=ONE_REPLICA))
+        publish(primary, name)
+    wait_for_round(standby)
+    standby.kill(next(node for node in map(standby.leader, "abc") if node != coordinator(standby)))
+    primary.control.send(api.StandbySwitchover(1))
+    primary.wait_for(lambda: status(primary).role in ("primary", "standby"), "the end of the switchover")
+    assert (status(primary).role, status(standby).role) == ("primary", "standby")

@@ -108,6 +108,8 @@ class Follower(SiteComponent):
         self._led_groups: dict[int, list[int]] = {}
         """The sources that each node of the primary leads."""
         self._recheck_at = self._committed_at = 0.0
+        self._live_nodes: list[int] = []
+        """This site's reachable nodes when all positions were last read."""
         self._stopped_since: float | None = None
         """The time at which a poll first found the primary stopped for a switchover."""
 
@@ -319,7 +321,9 @@ class Follower(SiteComponent):
         while not all(map(self._queues.leader_of, declared)) and self._scheduler.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_INTERVAL_S / 10)
         unknown = self._targets.keys() - self._positions.keys()
-        if self._scheduler.now() >= self._recheck_at:
+        live_nodes = self._directory.live_nodes()
+        if self._scheduler.now() >= self._recheck_at or live_nodes != self._live_nodes:
+            self._live_nodes = live_nodes
             self._recheck_at, unknown = self._scheduler.now() + RECHECK_INTERVAL_S, set(self._targets)
             self._needs_full_poll = True  # The primary then forgets the positions of deleted queues.
         self._record_positions(
@@ -514,7 +518,8 @@ class Follower(SiteComponent):
         if report.role != "demoted" or report.switchover == site.declined_switchover:
             self._stopped_since = None
         elif self._stopped_since is None:
-            self._stopped_since = self._scheduler.now()
+            # An idle queue may have been lost since its position was read.
+            self._stopped_since = self._recheck_at = self._scheduler.now()
         elif self._scheduler.now() - self._stopped_since > SWITCHOVER_TIMEOUT_S:
             await self._change_site(site, {"declined_switchover": report.switchover})
             raise conflict(
