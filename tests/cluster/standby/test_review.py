@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 from collections.abc import Callable
 
@@ -136,3 +137,26 @@ def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_clust
     primary.control.send(api.StandbySwitchover(1))
     primary.wait_for(lambda: status(primary).role in ("primary", "standby"), "the end of the switchover")
     assert (status(primary).role, status(standby).role) == ("primary", "standby")
+
+
+@pytest.mark.extended
+def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeCluster) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(3).start()
+    follow(primary, standby)
+    wait_for_round(standby)
+    home = primary.config.home
+    primary.close()
+    image = shutil.copytree(home, home.with_name("image"))
+    primary.start()
+    for name in "abc":
+        primary.control.send(api.DeclareQueue(vhost="/", name=name, arguments=ONE_REPLICA))
+        publish(primary, name)
+    wait_for_round(standby)
+    primary.close()
+    standby.kill(node := next(node for node in map(standby.leader, "abc") if node != coordinator(standby)))
+    shutil.rmtree(home)
+    image.rename(home)
+    primary.start()
+    standby.wait_for(lambda: status(standby).rolled_back_queues, "the queues with a leader are retained")
+    standby.start_node(node)
+    standby.wait_for(lambda: status(standby).rolled_back_queues == 3, "all queues are retained")

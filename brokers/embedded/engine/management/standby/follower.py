@@ -374,15 +374,15 @@ class Follower(SiteComponent):
 
     async def _retire_obsolete(self) -> bool:
         """Replace and delete queues in one step. Return False if a replacement must wait for another round."""
-        due = {
-            group: self._state.by_group[group]
-            for group, found in self._obsolete.items()
-            if found < self._round
-        }
+        # Only its leader can tell whether a queue has messages that the primary has lost.
+        positions = await self._standby_queues.append(
+            Append(group) for group, found in self._obsolete.items() if found < self._round
+        )
+        due = {group: self._state.by_group[group] for group in sorted(positions)}
         if not due.keys() >= set(self._staged.values()):
             return False
         if due:
-            rolled_back, sources = await self._find_rolled_back(due.values()), self._definitions.queues
+            rolled_back, sources = await self._find_rolled_back(positions), self._definitions.queues
             successors = {
                 old: (self._targets[group], sources[group].type) for group, old in self._staged.items()
             }
@@ -397,10 +397,9 @@ class Follower(SiteComponent):
                 raise conflict(f"cannot replace the standby's queues: {failures[0]}")
         return True
 
-    async def _find_rolled_back(self, queues: Iterable[QueueInfo]) -> set[int]:
-        """Return the groups of ``queues`` with unsettled messages that the primary has lost, not deleted."""
-        groups, sources = [queue.group for queue in queues], self._definitions.queues
-        positions = await self._standby_queues.append(map(Append, groups))
+    async def _find_rolled_back(self, positions: dict[int, api.StandbyPosition]) -> set[int]:
+        """Return the groups in ``positions`` with unsettled messages that the primary has lost, not deleted."""
+        sources = self._definitions.queues
         # A group below the next one that no longer exists was deleted on the primary.
         suspects = {
             group: cursor.group
