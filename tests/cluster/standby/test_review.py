@@ -160,3 +160,21 @@ def test_rolled_back_queue_without_a_leader_is_not_deleted(make_cluster: MakeClu
     standby.wait_for(lambda: status(standby).rolled_back_queues, "the queues with a leader are retained")
     standby.start_node(node)
     standby.wait_for(lambda: status(standby).rolled_back_queues == 3, "all queues are retained")
+
+
+@pytest.mark.extended
+def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster: MakeCluster) -> None:
+    memory = {"MQ_MEMORY_LIMIT": str(4 << 30)}
+    primary, standby = make_cluster(2, memory).start(), make_cluster(1, memory).start()
+    follow(primary, standby)
+    for node in primary.names:
+        with channel_on(primary, node) as channel:
+            channel.queue_declare(node, durable=True, arguments=ONE_REPLICA)
+    assert sorted(map(primary.leader, primary.names)) == primary.names
+    wait_for_round(standby)
+    standby.close()
+    for node in primary.names:
+        with channel_on(primary, node) as channel:
+            channel.confirm_delivery()
+            channel.basic_publish("", node, bytes(128 << 20))
+    wait_for_round(standby.start())

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import conflict, no_quorum
+from brokers.embedded.engine.control.protocol import MAX_DATA_BYTES, conflict, no_quorum
 from brokers.embedded.engine.control.site_rows import ReplicationProgress
 from brokers.embedded.engine.core.messages.blocks import encode_entry
 from brokers.embedded.engine.core.metadata.replicated_definitions import encode_definitions, encode_queues
@@ -59,9 +59,15 @@ class SourceApi(SiteComponent):
         if report.role not in SOURCE_ROLES or report.epoch != command.epoch:
             raise conflict(f"the other site is {report.role} in epoch {report.epoch}, not the primary")
         answers, _ = await self._calls.call_all(api.SitePollHere(command.request), NODE_TIMEOUT_S)
-        nodes = [answer["poll"] for answer in answers.values()]
-        data = b"".join(answer["data"] for answer in answers.values())
-        return {"report": report, "nodes": nodes, "data": data}
+        nodes, parts, room = [], [], MAX_DATA_BYTES
+        for answer in answers.values():
+            poll, data = answer["poll"], answer["data"]
+            if len(data) > room:  # Several nodes have a very large message. This one waits for a later round.
+                poll["heads"], data = [head._replace(size=0) for head in poll["heads"]], b""
+            nodes.append(poll)
+            parts.append(data)
+            room -= len(data)
+        return {"report": report, "nodes": nodes, "data": b"".join(parts)}
 
     async def do_site_poll_here(self, command: api.SitePollHere) -> api.NodePollData:
         request = command.request
