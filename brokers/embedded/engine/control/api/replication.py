@@ -62,8 +62,8 @@ class SourceHead(NamedTuple):
 class PollRequest:
     """A poll of the logs. ``positions`` has only the changes since the round ``previous``, unless ``is_full``.
 
-    If the standby has committed that the previous round was complete, ``acknowledged_nodes`` are those whose answers
-    it had received. Any other node may have handled that poll after the commit.
+    If the standby has committed that the previous round was complete, ``acknowledged_nodes`` are those whose
+    answers it had received. Any other node may have handled that poll after the commit.
     """
 
     round: int
