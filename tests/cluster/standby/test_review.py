@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -178,3 +179,19 @@ def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster:
             channel.confirm_delivery()
             channel.basic_publish("", node, bytes(128 << 20))
     wait_for_round(standby.start())
+
+
+def test_standby_in_a_disk_alarm_still_reads_settlements(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    primary, standby = make_cluster(1).start(), make_cluster(1).start()
+    follow(primary, standby)
+    primary.control.send(api.DeclareQueue(vhost="/", name="orders"))
+    publish(primary, "orders")
+    wait_for_round(standby)
+    standby.kill("node1")
+    publish(primary, "orders")
+    primary.control.send(api.PurgeQueue(vhost="/", name="orders"))
+    standby.start_node("node1", {"MQ_DISK_FREE_LIMIT": str(2 * shutil.disk_usage(tmp_path).free)})
+    standby.wait_for(lambda: "disk" in status(standby).progress.promotion_blocker, "the alarm")
+    publish(primary, "orders", 2)
+    wait_for_round(standby)
+    standby.wait_for(lambda: standby.queue("orders")["messages"] == 2, "the purge")

@@ -191,13 +191,17 @@ class Alarms:
 
         Only half of the headroom is allocated, because the peers' reports predate the latest publishes.
         """
+        headroom = self._shared_headroom()
+        self._queues.allow(headroom / 2 / len(self._directory.live_nodes()), headroom)
+
+    def _shared_headroom(self) -> float:
         live = self._directory.live_nodes()
-        headroom = max(
-            0.0,
-            min(self._disk_headroom[node] for node in live if node in self._disk_headroom)
-            / self._nodes_per_disk,
-        )
-        self._queues.allow(headroom / 2 / len(live), headroom)
+        smallest = min((self._disk_headroom[node] for node in live if node in self._disk_headroom), default=0)
+        return max(0.0, smallest / self._nodes_per_disk)
+
+    def headroom_in_alarm(self) -> float:
+        """Return the bytes that fit although publishers are blocked, which is 0 except in a disk alarm."""
+        return self._shared_headroom() if self._cluster_alarms == {DISK} else 0.0
 
     def _blocked_reason(self) -> str:
         live = self._directory.live_nodes()

@@ -44,6 +44,8 @@ ROUND_INTERVAL_S: Final = 0.1
 RETRY_DELAY_S: Final = 0.25
 MAX_POLL_BYTES: Final = 8 << 20
 """The entries that one node of the primary returns in a round. Its last entry may exceed this."""
+POLLS_PER_HEADROOM: Final = 64
+"""In a disk alarm, the free space is divided among this many polls, because it is measured far less often."""
 LARGE_DATA_BYTES: Final = 16 << 10
 """The event loop runs after the entries of a queue that exceed this."""
 MAX_CONCURRENT_COPIES: Final = 8
@@ -187,7 +189,7 @@ class Follower(SiteComponent):
                 for group in (self._targets if is_full else self._unsent & self._targets.keys())
             ],
             # The first poll only finds the queues.
-            0 if self._alarms.blocked or not self._definitions.version else MAX_POLL_BYTES,
+            self._max_poll_bytes() if self._definitions.version else 0,
             replace(self.progress, promotion_blocker=promotion_blocker(site, self._alarms.blocked)),
         )
         self._round += 1
@@ -206,6 +208,13 @@ class Follower(SiteComponent):
             for node in poll["nodes"]
         }
         return poll
+
+    def _max_poll_bytes(self) -> int:
+        """Continue in a disk alarm while there is room. The settlements that free the disk follow the messages."""
+        if not self._alarms.blocked:
+            return MAX_POLL_BYTES
+        share = self._alarms.headroom_in_alarm() / POLLS_PER_HEADROOM / max(1, len(self._led_groups))
+        return min(MAX_POLL_BYTES, int(share))
 
     def _cursor(self, group: int) -> Cursor | None:
         """Return how far the target has applied the log of ``group``, or None if it does not follow it."""
