@@ -6,12 +6,14 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import SITE_INVITATION, SITE_REHEARSAL, ControlError
+from brokers.embedded.engine.control.protocol import CONFLICT, SITE_INVITATION, SITE_REHEARSAL, ControlError
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.management.standby.link import SiteLink
 from brokers.embedded.engine.management.standby.source import MAX_FULL_LOG_ENTRIES
@@ -55,20 +57,13 @@ def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, creden
     address, _, key = primary.control.send(api.StandbyInvite())["invitation"].rpartition("/")
     read = api.BackupRead(1, [], vhost="/", name="orders")
 
-    async def steal() -> None:
-        link = SiteLink([address], credential, key, has_tls=False)
-        try:
-            for command in (
-                api.SiteDefinitions(),
-                api.SiteOpen(vhost="/", name="orders"),
-                api.SiteRead(1, read),
-            ):
-                with pytest.raises(ControlError, match="permits only|only a standby"):
-                    await link.send(command)
-        finally:
-            link.close()
+    async def send(command: api.Command[Any]) -> None:
+        with closing(SiteLink([address], credential, key, has_tls=False)) as link:
+            await link.send(command)
 
-    asyncio.run(steal())
+    for command in (api.SiteDefinitions(), api.SiteOpen(vhost="/", name="orders"), api.SiteRead(1, read)):
+        with pytest.raises(ControlError, match=r"permits only|only a standby"):
+            asyncio.run(send(command))
 
 
 def test_node_serves_only_after_a_poll_that_the_standby_has_received(make_cluster: MakeCluster) -> None:
@@ -135,7 +130,15 @@ def test_switchover_waits_for_an_idle_queue_that_the_standby_has_lost(make_clust
         publish(primary, name)
     wait_for_round(standby)
     standby.kill(next(node for node in map(standby.leader, "abc") if node != coordinator(standby)))
-    primary.control.send(api.StandbySwitchover(1))
+
+    def is_started_or_refused() -> bool:
+        try:
+            primary.control.send(api.StandbySwitchover(1))
+        except ControlError as error:
+            return error.code == CONFLICT  # The first call may use a connection to the lost node.
+        return True
+
+    primary.wait_for(is_started_or_refused, "an answer to the switchover")
     primary.wait_for(lambda: status(primary).role in ("primary", "standby"), "the end of the switchover")
     assert (status(primary).role, status(standby).role) == ("primary", "standby")
 
@@ -179,6 +182,9 @@ def test_largest_messages_on_two_nodes_do_not_stop_the_replication(make_cluster:
             channel.confirm_delivery()
             channel.basic_publish("", node, bytes(128 << 20))
     wait_for_round(standby.start())
+    assert (
+        "the limit is" not in standby.log_path("node1").read_text()
+    )  # A poll also fits if one node times out.
 
 
 def test_standby_in_a_disk_alarm_still_reads_settlements(make_cluster: MakeCluster, tmp_path: Path) -> None:
