@@ -62,7 +62,7 @@ def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, creden
             await link.send(command)
 
     for command in (api.SiteDefinitions(), api.SiteOpen(vhost="/", name="orders"), api.SiteRead(1, read)):
-        with pytest.raises(ControlError, match=r"permits only|only a standby"):
+        with pytest.raises(ControlError, match=r"closed the connection|only a standby"):
             asyncio.run(send(command))
 
 
