@@ -36,18 +36,21 @@ def main() -> int:
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     parser.add_argument("--bug", default="", help="plant a bug from bugs.py and stop when it is detected")
     parser.add_argument(
-        "--workload", choices=("traffic", "gates", "groups", "history", "recovery"), default="traffic"
+        "--workload", choices=("traffic", "gates", "groups", "history", "recovery", "sites"), default="traffic"
     )
     parser.add_argument(
         "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
     )
-    history = parser.add_argument_group("options of the history and recovery workloads (see docs/testing.md)")
+    history = parser.add_argument_group("options of the history, recovery and sites workloads (see docs/testing.md)")
     history.add_argument("--nodes", type=int, choices=(1, 3, 5), help="default: chosen by the seed")
     history.add_argument("--scenario", help="the fault scenario; default: chosen by the seed")
     history.add_argument("--only", choices=list(Property), help="report only this property")
     history.add_argument("--jobs", type=int, default=1, help="number of seeds to run in parallel")
     history.add_argument("--print-history", action="store_true", help="print the complete history")
+    history.add_argument("--round-trip-ms", type=float, help="between the sites; default: chosen by the seed")
     options = parser.parse_args()
+    if options.workload == "sites":
+        return run_sites(parser, options)
     if options.workload in ("history", "recovery"):
         return run_scenarios(parser, options)
     if options.seeds == 1:
@@ -120,6 +123,25 @@ def run_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace) 
     def run_seed(seed: int, home: Path) -> list[str]:
         apply_thresholds(seed, options)
         return run_workload(loop, network, rng, settings, seed, home)
+
+    seeds = range(options.seed, options.seed + options.seeds)
+    return run_seeds(seeds, run_seed, rng, find_disk_folder(), options.jobs)
+
+
+def run_sites(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
+    """Run the sites workload and return the exit status."""
+    loop, network, rng = simulate_machine(options.seed, options.log, options.bug)
+
+    from tests.sim.system.sites import runner
+    from tests.sim.system.sites.scenarios import SCENARIOS
+
+    if options.scenario not in (None, *SCENARIOS):
+        parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(SCENARIOS)}")
+    settings = runner.Options(options.nodes, options.scenario, options.round_trip_ms, options.print_history)
+
+    def run_seed(seed: int, home: Path) -> list[str]:
+        apply_thresholds(seed, options)
+        return runner.run_seed(loop, network, rng, settings, seed, home)
 
     seeds = range(options.seed, options.seed + options.seeds)
     return run_seeds(seeds, run_seed, rng, find_disk_folder(), options.jobs)

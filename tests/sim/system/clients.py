@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from brokers.embedded.engine.core.amqp.table import encode_table
-from tests.bench.rawclient import START_OK, TUNE_OK, long, method, publish, short, split
+from tests.bench.rawclient import START_OK, TUNE_OK, body_frames, long, method, publish, publish_head, short, split
 
 HEADER, BODY = 2, 3
 
@@ -118,6 +118,11 @@ class Client(asyncio.Protocol):
     def publish_with_headers(self, queue: str, body: bytes, headers: dict[str, int | str | bool]) -> None:
         """Like ``publish``, with a headers table instead of a priority."""
         self._write(publish(queue, b"\x30\x00" + encode_table(headers) + b"\x02", body))
+
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: dict[str, int | str], priority: int) -> None:
+        """basic.publish to any exchange, persistent."""
+        properties = b"\x38\x00" + encode_table(headers) + bytes((2, priority))
+        self._write(publish_head(exchange, key, properties, len(body)) + body_frames(body))
 
     async def get(self, queue: str) -> tuple[int, bool, bytes] | None:
         """basic.get: (tag, redelivered, body), None when the queue is empty."""

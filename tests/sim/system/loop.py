@@ -31,8 +31,10 @@ Ts = TypeVarTuple("Ts")
 class Process:
     """The operating system state of a simulated process."""
 
-    def __init__(self, name: str, folder: str = "") -> None:
-        self.name = name
+    def __init__(self, name: str, folder: str = "", site: str = "") -> None:
+        self.name = site + name
+        self.site = site
+        """The data center, in a run with two."""
         self.folder = folder
         """The data directory."""
         self.alive = True

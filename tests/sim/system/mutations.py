@@ -108,6 +108,37 @@ def leader_uses_outdated_settings() -> None:
 
 
 @bug
+def standby_does_not_defer_settlements() -> None:
+    """Needs ``--workload sites``."""
+    from brokers.embedded.engine.core.queue.state import QueueState
+
+    original = QueueState._replicate
+
+    def replicate(state: QueueState, index: int, entry: Any) -> None:
+        original(state, index, entry._replace(release_through=entry.cursor.index, defer_until=0))
+
+    patch_attributes(QueueState, {"_replicate": replicate})
+
+
+@bug
+def promotion_does_not_wait_for_the_lag_limit() -> None:
+    """Needs ``--workload sites``."""
+    from brokers.embedded.engine.node.site_guard import SiteGuard
+
+    original = SiteGuard.promotion_wait_s
+    patch_attributes(SiteGuard, {"promotion_wait_s": lambda guard: original(guard) and 0.0})
+
+
+@bug
+def forced_promotion_does_not_mark_redeliveries() -> None:
+    """Needs ``--workload sites``."""
+    from brokers.embedded.engine.core.queue.standby_entries import encode_promote
+    from brokers.embedded.engine.node.queues import manager
+
+    patch_attributes(manager, {"encode_promote": lambda is_forced: encode_promote(is_forced=False)})
+
+
+@bug
 def commits_without_replication() -> None:
     from brokers.embedded.engine.core.raft.group import Group
 

@@ -74,7 +74,8 @@ class Endpoint(asyncio.Transport):
         if self.stalled or network.is_cut(self.process, self.other.process):
             self.stalled.append(item)
             return
-        self._arrival = max(self._arrival, network.loop.now + network.latency())
+        latency = network.latency() + network.site_latency(self.process, self.other.process)
+        self._arrival = max(self._arrival, network.loop.now + latency)
         network.loop.call_at(self._arrival, self.other.receive, item, context=self.other.context)
 
     def retransmit(self) -> None:
@@ -179,11 +180,25 @@ class Network:
         self.one_way_cuts: set[tuple[str, str]] = set()
         """(sender, receiver) pairs of process names whose packets are dropped."""
         self.latency_factor = 1.0
+        self.site_round_trip_s = 0.0
+        """The additional round trip time between the processes of two sites."""
         self._port = 40_000
 
     def latency(self) -> float:
         """Return a random one-way latency in seconds."""
         return self.latency_factor * self._rng.uniform(0.00005, 0.0005)
+
+    def site_latency(self, sender: Process | None, receiver: Process | None) -> float:
+        """Return the additional one-way latency between two processes. Clients belong to no site."""
+        is_remote = sender is not None and receiver is not None and sender.site != receiver.site
+        return self.site_round_trip_s / 2 if is_remote else 0.0
+
+    def reset_site_connections(self) -> None:
+        """Reset the connections between the sites, as a firewall does when it restarts."""
+        for endpoint in sorted(self.endpoints, key=lambda endpoint: endpoint._names):
+            if self.site_latency(endpoint.process, endpoint.other.process):
+                error = ConnectionResetError("connection reset between the sites")
+                self.loop.call_soon(endpoint.end, error, context=endpoint.context)
 
     def is_cut(self, sender: Process | None, receiver: Process | None) -> bool:
         """Return whether packets from ``sender`` to ``receiver`` are dropped."""

@@ -39,6 +39,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "COMPACTION_INTERVAL_S": (10.0, 0.5, 2.0),
         "MAX_LIVE_FRACTION": (0.25, 0.75),
         "MERGE_SEGMENT_COUNT": (8, 2),
+        "RETAIN_UNREAD_S": (600.0, 0.5, 3.0),
     },
     "core.queue.retention": {
         "MARK_INTERVAL_BYTES": (16 * KIB, KIB),
@@ -52,6 +53,25 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
     "core.session.expiry_and_limits": {
         "MAX_DEAD_LETTERS_IN_FLIGHT": (1024, 2),
         "MAX_DROPS_PER_ITERATION": (16_384, 2),
+    },
+    "core.queue.standby_entries": {"MAX_DEFERRED_BATCHES": (8, 1, 2)},
+    "management.standby.base": {"ITEMS_PER_TURN": (250, 1, 3)},
+    "management.standby.base_snapshot": {
+        "MAX_CHUNK_BYTES": (2048 * KIB, 4 * KIB),
+        "MAX_RUNS_PER_READ": (2000, 2),
+        "PAYLOADS_PER_TURN": (1000, 3),
+    },
+    "management.standby.follower": {
+        "MAX_POLL_BYTES": (8192 * KIB, 8 * KIB, 32 * KIB),
+        "LARGE_DATA_BYTES": (16 * KIB, 1),
+        "MAX_CONCURRENT_COPIES": (8, 1),
+        "RECHECK_INTERVAL_S": (30.0, 1.0),
+    },
+    "management.standby.queues": {"PAYLOADS_PER_TURN": (1000, 1)},
+    "management.standby.source": {
+        "MAX_ENTRIES_PER_POLL": (2000, 20, 50),
+        "MAX_READ_BYTES": (1024 * KIB, 1),
+        "MAX_FULL_LOG_ENTRIES": (4096, 0, 8),
     },
     "storage.rewrite": {"CHUNK_BYTES": (256 * KIB, 4 * KIB)},
 }

@@ -62,13 +62,16 @@ class World:
         home: Path,
         seconds: float,
         node_count: int = 3,
+        port: int = PORT,
+        site: str = "",
     ) -> None:
+        self.site = site
         self.loop = loop
         self.network = network
         self.rng = rng
         self.seconds = seconds
         self.wait_timeout_s = WAIT_TIMEOUT_S
-        self.config = ClusterConfig.ensure(home, node_count, PORT)
+        self.config = ClusterConfig.ensure(home, node_count, port)
         self.names = [node.name for node in self.config.nodes]
         self.processes: dict[str, Process] = {}
         self.nodes: dict[str, Node] = {}
@@ -117,7 +120,7 @@ class World:
     def start(self, name: str) -> None:
         """Start a new process for a node."""
         previous = self.processes.get(name)
-        process = self.processes[name] = Process(name, str(self.config.data_dir(name)))
+        process = self.processes[name] = Process(name, str(self.config.data_dir(name)), self.site)
         if previous is not None:  # the machine's state survives a restart
             process.clock_offset_s, process.free_bytes = previous.clock_offset_s, previous.free_bytes
         context = copy_context()

@@ -1,0 +1,409 @@
+"""The scenarios. Each starts with two running clusters, and ends with a primary and a connected standby."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from math import inf
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
+from tests.sim.system.faults import LOG_FULL_ERROR, RESOURCE_ALARM_ERROR
+from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, message_id, require
+from tests.sim.system.sites.pair import Pair, stored_ids
+
+ROLLBACK_ERROR = "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
+ACKED_BEHIND_HELD = 3000
+"""With the scaled-down thresholds, this many messages fill several segments and cause a compaction."""
+MAX_IDLE_RECOVERY_POINT_S = 1.0
+
+SCENARIOS: dict[str, Callable[[Pair], Awaitable[None]]] = {}
+NEEDS_THREE_NODES = {"leaderless-queue"}
+"""The scenarios that need a primary with three nodes."""
+
+
+def scenario(run: Callable[[Pair], Awaitable[None]]) -> Callable[[Pair], Awaitable[None]]:
+    SCENARIOS[run.__name__.replace("_", "-")] = run
+    return run
+
+
+async def _start(pair: Pair) -> None:
+    """Start the clients, and then the standby, whose first sync thus copies busy queues."""
+    pair.workload.start()
+    await pair.wait(0, 2)
+    await pair.follow()
+    await pair.await_sync()
+    await pair.wait(1, 2)
+
+
+def _maybe_faults(pair: Pair) -> AbstractAsyncContextManager[None]:
+    return pair.faults() if pair.rng.random() < 0.6 else nullcontext()
+
+
+async def _lose_primary(pair: Pair) -> None:
+    """Promote the standby after the link or the primary has failed, or for no reason. Then rejoin."""
+    lost, cause = pair.primary, pair.rng.choice(["link", "link", "power", "none"])
+    if cause == "link":
+        pair.cut()
+    elif cause == "power":
+        pair.note(f"{lost} loses power")
+        lost.power_off()
+    await pair.wait(0, 1.5)
+    await pair.promote()
+    await pair.wait(0, 3)
+    pair.heal()
+    lost.power_on()
+    await pair.rejoin()
+
+
+async def _require_refusal(pair: Pair, reason: str) -> None:
+    status = await pair.standby.status()
+    require(not status.promotable, Property.STATUS, f"promotable {reason}: {status}")
+    try:
+        await pair.standby.try_send(api.StandbyPromote(status.epoch))
+    except ControlError as error:
+        require(error.code == CONFLICT, Property.STATUS, f"refused for another reason: {error}")
+    else:
+        raise SiteViolation(Property.STATUS, f"promoted {reason}")
+
+
+@scenario
+async def split_brain(pair: Pair) -> None:
+    """The primary keeps its clients during a promotion. It restarts a day later, and cannot reach the other site."""
+    await _start(pair)
+    former = pair.primary
+    async with _maybe_faults(pair):
+        pair.cut()
+        await pair.wait(0, 1.5)
+        await pair.promote()
+        await pair.wait(2, 4)
+    former.power_off()
+    await pair.workload.stop()
+    pair.skip_time(86_400)
+    former.power_on()
+    pair.workload.start()
+    await pair.until(former.is_ready, "the former primary has started")
+    await pair.wait(2, 3)
+    pair.heal()
+    await pair.rejoin()
+
+
+@scenario
+async def unshipped_epoch(pair: Pair) -> None:
+    """A to B to A to B. Site A receives nothing, or only a part, of the second epoch."""
+    await _start(pair)
+    async with _maybe_faults(pair):
+        pair.cut()
+        await pair.promote()
+        await pair.wait(1, 2)
+        pair.heal()
+        await pair.until(lambda: pair.standby.has_role("fenced"), "the former primary is fenced")
+        if pair.rng.random() < 0.5:
+            await pair.rejoin()
+            await pair.wait(0, 1)
+        pair.cut()
+        await pair.promote(force=True)
+        await pair.wait(1, 2)
+        pair.heal()
+        await pair.rejoin()
+    await pair.switch_over()
+
+
+@scenario
+async def long_outage(pair: Pair) -> None:
+    """The link is down for longer than the primary retains its logs."""
+    pair.max_lag_s = None
+    await _start(pair)
+    pair.cut()
+    await asyncio.sleep(1)
+    await pair.standby.await_contents()
+    before = pair.standby.logical_state()
+    await pair.wait(2, 4)
+    await pair.workload.stop()
+    pair.skip_time(4000)
+
+    def is_released() -> bool:
+        ours, theirs = pair.primary.leaders(), pair.standby.leaders()
+        if ours is None or theirs is None:
+            return False
+        (node, replica), cursor = ours["/", MOVED_QUEUE], theirs["/", MOVED_QUEUE][1].state.source
+        return cursor is not None and node.replication.multi.status(replica.group).first > cursor.index + 1
+
+    pair.workload.start()
+    await pair.until(is_released, "the primary releases the entries that the standby has not read")
+    require(pair.standby.logical_state() == before, Property.CONVERGENCE, "the standby has changed its queues")
+    pair.heal()
+    async with _maybe_faults(pair):
+        for _ in range(pair.rng.randint(1, 20)):
+            status = await pair.standby.status()
+            require(status.promotable, Property.STATUS, f"the old copy is not promotable: {status}")
+            await asyncio.sleep(0.1)
+        if pair.rng.random() < 0.5:
+            await _lose_primary(pair)
+
+
+async def _redeclare(pair: Pair) -> None:
+    queue = pair.rng.choice(["priority", "stream", "groups"])
+    pair.note(f"{queue} is deleted and declared again")
+    await pair.workload.stop()
+    for message in pair.ledger.messages:
+        message.is_discarded |= message.queue == queue
+    await pair.primary.send(api.DeleteQueue(queue))
+    await pair.workload.declare_queue(pair.primary, queue)
+    pair.workload.start()
+
+
+@scenario
+async def redeclared_queue(pair: Pair) -> None:
+    """A queue is deleted and declared again during an outage."""
+    await _start(pair)
+    pair.cut()
+    await _redeclare(pair)
+    await pair.wait(0, 3)
+    pair.heal()
+    async with _maybe_faults(pair):
+        await pair.wait(0, 1.5)
+        await pair.rng.choice([pair.switch_over, lambda: _lose_primary(pair)])()
+
+
+@scenario
+async def rollback(pair: Pair) -> None:
+    """The primary's disks are restored from an image during an outage. The standby retains the lost messages."""
+    await _start(pair)
+    site = pair.primary
+    pair.standby.errors.expected.add(ROLLBACK_ERROR)
+    site.power_off()
+    site.save_disks()
+    site.power_on()
+    await pair.until(site.is_ready, "the primary has restarted")
+    await pair.wait(2, 4)
+    await pair.compare()
+    pair.cut()
+    pair.note(f"{site} is rolled back")
+    site.power_off()
+    site.restore_disks()
+    site.power_on()
+    for message in pair.ledger.messages:  # The primary has forgotten these deliveries and deduplication keys.
+        message.deliveries.clear()
+        message.group, message.is_discarded, message.is_duplicate = None, message.is_duplicate, False
+    pair.workload.start()
+    await pair.until(site.is_ready, "the primary has restarted")
+    await pair.wait(0, 6)
+    pair.heal()
+    async with _maybe_faults(pair):
+        await pair.await_sync()
+
+
+async def _require_rising_lag(pair: Pair) -> None:
+    await asyncio.sleep(1)
+    started_at = pair.loop.now
+    await pair.wait(2, 5)
+    elapsed_s = pair.loop.now - started_at
+    for site in pair.sites:
+        status = await site.status()
+        age_s = inf if status.recovery_point_s is None else status.recovery_point_s
+        require(age_s >= elapsed_s, Property.STATUS, f"{site} hides a lag of {elapsed_s:.1f} s: {status}")
+
+
+@scenario
+async def stalled_link(pair: Pair) -> None:
+    """The link stalls while its connections live. The lag rises, but an idle primary shows none."""
+    await _start(pair)
+    pair.cut()
+    await _require_rising_lag(pair)
+    pair.heal()
+    await pair.compare()
+    await pair.wait(4, 6)
+    for site in pair.sites:
+        status = await site.status()
+        age_s = inf if status.recovery_point_s is None else status.recovery_point_s
+        limit_s = MAX_IDLE_RECOVERY_POINT_S + 4 * pair.network.site_round_trip_s
+        require(age_s < limit_s, Property.STATUS, f"{site} is idle, but reports a lag: {status}")
+    pair.workload.start()
+
+
+@scenario
+async def leaderless_queue(pair: Pair) -> None:
+    """One queue of the primary has no leader. The lag rises, and the status names the queue."""
+    site = pair.primary
+    await site.send(api.DeclareQueue("single", arguments={"x-quorum-initial-group-size": 1}))
+    await _start(pair)
+    await site.await_contents()
+    name = (site.leaders() or {})["/", "single"][0].local.me.name
+    pair.note(f"kill {site}{name}")
+    site.kill(name)
+    await _require_rising_lag(pair)
+    await pair.wait(4, 6)
+    behind = (await pair.standby.status()).progress.behind
+    require(any(queue.name == "single" for queue in behind), Property.STATUS, f"not listed in {behind}")
+    if pair.rng.random() < 0.5:
+        await pair.promote()
+        site.restart(name)
+        await pair.rejoin()
+    site.restart(name)
+
+
+@scenario
+async def held_message(pair: Pair) -> None:
+    """One message is held while those behind it are acked. A promotion delivers exactly that one."""
+    pair.max_lag_s = None
+    follows_first = pair.rng.random() < 0.5
+    if follows_first:
+        await pair.follow()
+    session = await pair.workload.connect(pair.primary)
+    messages = [pair.workload.publish(session, MOVED_QUEUE)]
+
+    def on_message(tag: int, is_redelivered: bool, body: bytes) -> None:
+        if message_id(body) != messages[0].id:
+            session.client.ack(tag)
+            pair.ledger.messages[message_id(body)].acks += 1
+
+    session.client.on_message = on_message
+    await session.client.consume(MOVED_QUEUE, 200)
+    while len(messages) <= ACKED_BEHIND_HELD:
+        messages += [pair.workload.publish(session, MOVED_QUEUE) for _ in range(100)]
+        await pair.until(lambda: messages[-1].acks > 0, "the messages are acked")
+    if not follows_first:
+        await pair.follow()
+    await asyncio.sleep(0.5)
+    await pair.compare()
+    lost = pair.primary
+    lost.power_off()
+    await pair.promote()
+    await pair.until(
+        lambda: all(node.metadata.state.site.role == "primary" for node in pair.primary.nodes.values()),
+        "all nodes know of the promotion",
+    )
+    client, deliveries = (await pair.workload.connect(pair.primary)).client, []
+    while (delivery := await client.get(MOVED_QUEUE)) is not None:
+        deliveries.append((message_id(delivery[2]), delivery[1]))
+    client.close()
+    require(deliveries == [(messages[0].id, True)], Property.REDELIVERY, f"delivered {deliveries[:5]}")
+    lost.power_on()
+    await pair.rejoin()
+    pair.workload.start()
+
+
+@scenario
+async def switchover(pair: Pair) -> None:
+    """Without faults, switchovers do not deliver an acked message again."""
+    await _start(pair)
+    for _ in range(2):
+        await pair.switch_over(operators=2)
+        await pair.wait(0, 2)
+    for message in pair.ledger.messages:
+        require(message.acks <= 1, Property.REDELIVERY, f"finished twice: {message}")
+
+
+@scenario
+async def interrupted_switchover(pair: Pair) -> None:
+    """Nodes are killed at the steps of a switchover, while two operators start it."""
+    await _start(pair)
+
+    async def crash_at(role: str, old_primary_is_watched: bool) -> None:
+        watched = pair.primary if old_primary_is_watched else pair.standby
+        while not watched.has_role(role):  # noqa: ASYNC110
+            if is_done:
+                return
+            await asyncio.sleep(0.005)
+        await asyncio.sleep(pair.rng.choice([0, 0.01, 0.1, 0.3]))
+        site = pair.rng.choice(pair.sites)
+        names = [pair.rng.choice(site.names)] if site.coordinator is None else [site.coordinator.local.me.name]
+        await asyncio.gather(*(pair.crash(site, name) for name in pair.rng.choice([names, names, site.names])))
+
+    for _ in range(2):
+        is_done = False
+        steps = pair.rng.sample([("draining", True), ("demoted", True), ("primary", False), ("standby", True)], 2)
+        crashes = asyncio.gather(*(crash_at(*step) for step in steps))
+        await pair.switch_over(operators=2)
+        is_done = True
+        await crashes
+        await pair.wait(0, 2)
+
+
+@scenario
+async def first_sync(pair: Pair) -> None:
+    """A promotion during the first sync is refused. With force, the former primary lists all that is missing."""
+    pair.workload.start()
+    await pair.wait(1, 3)
+    await pair.follow()
+    await pair.wait(0, 0.5)
+    pair.cut()
+    await asyncio.sleep(1.5)
+    if not (await pair.standby.status()).promotable:
+        await _require_refusal(pair, "during the first sync")
+    if pair.rng.random() < 0.5:
+        await pair.workload.stop()  # The queues may not exist.
+        await pair.promote(force=True)
+        await pair.workload.declare(pair.primary)
+        pair.workload.start()
+        pair.heal()
+        await pair.rejoin()
+    pair.heal()
+
+
+@scenario
+async def full_disk(pair: Pair) -> None:
+    """A standby with a full disk is not promotable, and catches up when it has space again."""
+    await _start(pair)
+    faults = pair.standby.fault_injector
+    pair.standby.errors.expected |= {RESOURCE_ALARM_ERROR, LOG_FULL_ERROR}
+    faults.fill_disks(pair.standby.names, pair.rng.choice([0, 50_000, 2_000_000]))
+    await pair.wait(2, 4)
+    status = await pair.standby.status()
+    require(not status.promotable, Property.STATUS, f"promotable with a full disk: {status}")
+    faults.free_disks()
+    await pair.await_sync()
+    await _lose_primary(pair)
+
+
+@scenario
+async def skewed_clocks(pair: Pair) -> None:
+    """The clocks are an hour apart. A revoked user stays revoked, and each site keeps its name."""
+    for site in pair.sites:
+        await site.send(api.SetGlobalParameter(CLUSTER_NAME, site.site))
+    await pair.primary.send(api.SetUser("revoked", password_hash=""))
+    await pair.primary.send(api.SetPermissions("revoked", "/", ".*", ".*", ".*"))
+    await pair.primary.send(api.DeclareQueue("aging", arguments={"x-message-ttl": 600_000}))
+    session = await pair.workload.connect(pair.primary)
+    aging = pair.workload.publish(session, "aging")
+    await _start(pair)
+    await pair.primary.send(api.DeleteUser("revoked"))
+    await pair.await_sync()
+    for change_roles in pair.rng.sample([pair.switch_over, lambda: _lose_primary(pair)], 2):
+        await change_roles()
+        await pair.await_sync()
+        await pair.wait(1, 2)
+    for site in pair.sites:
+        contents = await site.await_contents()
+        assert site.metadata is not None
+        require("revoked" not in site.metadata.users, Property.CONVERGENCE, f"the user is back on {site}")
+        require(aging.id in stored_ids(contents), Property.DURABILITY, f"expired early on {site}: {aging}")
+        require((await site.status()).name == site.site, Property.STATUS, f"{site} has lost its name")
+    aging.is_discarded = True
+    await pair.primary.send(api.DeleteQueue("aging"))
+
+
+@scenario
+async def mixed(pair: Pair) -> None:
+    """Random changes of the roles and the definitions, under random faults."""
+    await _start(pair)
+    rng = pair.rng
+    async with pair.faults():
+        for number in range(rng.randint(2, 4)):
+            step = rng.choice(["switchover", "promotion", "promotion", "outage", "definitions"])
+            if step == "switchover":
+                await pair.switch_over(rng.randint(1, 2))
+            elif step == "promotion":
+                await _lose_primary(pair)
+            elif step == "outage":
+                pair.cut()
+                await pair.wait(1, 6)
+                pair.heal()
+            else:
+                await pair.primary.send(api.SetPolicy(f"p{number}", "^priority$", {"max-length": 10**6}))
+                await pair.primary.send(api.DeclareQueue(f"q{number}"))
+                await pair.primary.send(api.Bind("amq.topic", f"q{number}", routing_key="#"))
+            await pair.wait(0, 2)
