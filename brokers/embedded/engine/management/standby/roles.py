@@ -94,6 +94,8 @@ class SiteApi(SiteComponent):
         site, links, credential = self._site, self._credentials.links, hello.get("invitation")
         if credential not in (SITE, SITE_INVITATION):
             return None
+        if not self._local.has_joined:  # Its metadata may have an old key, or none.
+            raise no_quorum(f"{self._local.me.name} is starting")
         if links is not None:
             check_presented_certificate(hello, links.own_certificate)
         if credential == SITE and (not site.key or site.is_rehearsal):
@@ -186,8 +188,10 @@ class SiteApi(SiteComponent):
         await self._guard.wait_for_change(site.version, STEP_INTERVAL_S)
 
     async def advance(self) -> None:
-        """Take the next step of a switchover or a forced promotion."""
+        """Take the next step of a switchover or a forced promotion, or close the clients of a blocked primary."""
         site = self._site
+        if site.role == "primary" and (refusal := self._guard.refusal()):
+            self._broker.disconnect_applications(refusal)
         try:
             if self._is_coordinator and site.role == "draining":
                 await self._demote(site)
@@ -463,10 +467,10 @@ class SiteApi(SiteComponent):
         await self._current_site("fenced", action="list the stranded messages")
         if (other := await self._exchange()).role != "primary":
             raise conflict(f"cannot rejoin: the other site is {other.role}, not the primary")
-        theirs = {item[1:4]: item.timeline for item in await self._link().send(api.SiteTimelines())}
+        theirs = {item[1:4]: item.term_history for item in await self._link().send(api.SiteTermHistories())}
         firsts = {
-            item.group: item.timeline.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
-            for item in await self._standby_queues.do_site_timelines(api.SiteTimelines())
+            item.group: item.term_history.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
+            for item in await self._standby_queues.do_site_term_histories(api.SiteTermHistories())
         }
         counts = await self._standby_queues.count_from(firsts)
         queues = [queue for queue in self._state.queues() if is_replicated(queue)]
