@@ -17,7 +17,15 @@ SOCKET_BUFFER_BYTES = 200_000
 """Combined size of both kernels' socket buffers. Beyond it, the writer gets back pressure."""
 CONNECT_TIMEOUT_S = 60.0
 
-_dummy_sockets = socket.socketpair()
+
+class _DummySocket(socket.socket):
+    """An idle Unix socket that stands in for a TCP socket."""
+
+    def setsockopt(self, *arguments: Any) -> None:
+        """Ignore TCP options."""
+
+
+_dummy_sockets = [_DummySocket(fileno=end.detach()) for end in socket.socketpair()]
 
 
 class Listener:

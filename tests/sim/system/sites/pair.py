@@ -22,7 +22,7 @@ from tests.sim.system.sites.workload import CONSUMED, KEPT, Workload
 from tests.sim.system.world import PORT
 
 MONITOR_INTERVAL_S = 0.06
-WAIT_TIMEOUT_S = 90.0
+WAIT_TIMEOUT_S = 60.0
 ROUNDING_S = 0.001
 """The status rounds the recovery point to milliseconds."""
 
@@ -151,6 +151,10 @@ class Pair:
         self.note(f"{self.standby} follows {self.primary}, with a lag limit of {self.max_lag_s}")
         invitation = await self.primary.send(api.StandbyInvite(self.max_lag_s))
         await self.standby.send(api.StandbyFollow(invitation["invitation"]))
+        await self.until(
+            lambda: all(node.metadata.state.site.key for node in self.standby.nodes.values()), "all nodes follow"
+        )
+        self.workload.knows_second_site = True
 
     async def await_sync(self) -> None:
         """Wait until the standby has everything that was confirmed before this call."""

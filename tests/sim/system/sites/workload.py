@@ -73,6 +73,8 @@ class Workload:
         self._publishers: list[asyncio.Task[None]] = []
         self._consumers: list[asyncio.Task[None]] = []
         self._is_publishing = self._is_consuming = False
+        self.knows_second_site = False
+        """False while that site is still an independent cluster."""
         self._connections = itertools.count()
 
     async def declare(self, site: SiteWorld) -> None:
@@ -111,7 +113,7 @@ class Workload:
         await client.confirm()
         if name not in site.nodes:
             raise ConnectionClosed("the node was killed")
-        return Session(client, site.nodes[name].metadata.state.site.epoch)
+        return Session(client, max(1, site.nodes[name].metadata.state.site.epoch))  # Pairing starts epoch 1.
 
     def _run(
         self, work: Callable[[Session], Awaitable[None]], is_running: Callable[[], bool], preferred: SiteWorld
@@ -119,6 +121,8 @@ class Workload:
         async def run() -> None:
             while is_running():
                 for site in sorted(self._sites, key=lambda site: site is not preferred):
+                    if site is not self._sites[0] and not self.knows_second_site:
+                        continue
                     try:
                         session = await self.connect(site)
                     except (ConnectionClosed, TimeoutError):
