@@ -85,7 +85,8 @@ class QueueLifecycle:
 
     def site_changed(self, before: Site, after: Site) -> None:
         """Disconnect the clients of a site that has stopped, and restart its queues in their new mode."""
-        if (before.is_writable, before.epoch) == (after.is_writable, after.epoch):
+        # A snapshot can skip whole epochs. Epoch 1 only means that the cluster has got its first standby.
+        if before.is_writable == after.is_writable and after.epoch in (1, before.epoch):
             return
         if not after.is_writable:
             self._broker.disconnect_applications(after.refusal())
