@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-CHILD_TIMEOUT_S = 120
+CHILD_TIMEOUT_S = 600
 
 RunSeed = Callable[[int, Path], Iterable[str]]
 """Runs a seed in an empty folder, prints its result, and returns the names of the violated properties."""

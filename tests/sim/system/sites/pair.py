@@ -21,8 +21,8 @@ from tests.sim.system.sites.site import Contents, SiteWorld
 from tests.sim.system.sites.workload import CONSUMED, KEPT, Workload
 from tests.sim.system.world import PORT
 
-MONITOR_INTERVAL_S = 0.06
-WAIT_TIMEOUT_S = 60.0
+MONITOR_INTERVAL_S = 0.09
+WAIT_TIMEOUT_S = 45.0
 ROUNDING_S = 0.001
 """The status rounds the recovery point to milliseconds."""
 

@@ -69,7 +69,7 @@ def run_seed(loop: Loop, network: Network, rng: random.Random, options: Options,
     except Exception as error:
         default = Property.PROGRESS if isinstance(error, Violation) else Property.ERRORS
         violated = [str(error.property if isinstance(error, SiteViolation) else default)]
-        details = error if isinstance(error, Violation) and not error.__cause__ else traceback.format_exc()
+        details = error if isinstance(error, Violation) and " failed: " not in str(error) else traceback.format_exc()
         outcome = "\n  ".join([f"VIOLATED {violated[0]}: {details}", *pair.primary.errors.messages[:1]])
     messages = pair.ledger.messages
     print(

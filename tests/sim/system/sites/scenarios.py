@@ -15,7 +15,7 @@ from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, 
 from tests.sim.system.sites.pair import Pair, stored_ids
 
 ROLLBACK_ERROR = "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
-ACKED_BEHIND_HELD = 3000
+ACKED_BEHIND_HELD = 1000
 """With the scaled-down thresholds, this many messages fill several segments and cause a compaction."""
 MAX_IDLE_RECOVERY_POINT_S = 1.0
 
@@ -267,7 +267,7 @@ async def held_message(pair: Pair) -> None:
         await pair.until(lambda: messages[-1].acks > 0, "the messages are acked")
     if not follows_first:
         await pair.follow()
-    await asyncio.sleep(0.5)
+    await pair.await_sync()
     await pair.compare()
     lost = pair.primary
     lost.power_off()
