@@ -135,7 +135,7 @@ def forced_promotion_does_not_mark_redeliveries() -> None:
     from brokers.embedded.engine.core.queue.standby_entries import encode_promote
     from brokers.embedded.engine.node.queues import manager
 
-    patch_attributes(manager, {"encode_promote": lambda is_forced: encode_promote(is_forced=False)})
+    patch_attributes(manager, {"encode_promote": lambda **flags: encode_promote(**flags | {"is_forced": False})})
 
 
 @bug

@@ -168,6 +168,9 @@ def decode_cursor(entry: bytes) -> Cursor:
     return Cursor(*_CURSOR.unpack_from(entry)[1:])
 
 
-def encode_promote(*, is_forced: bool) -> bytes:
-    """Encode an entry that detaches a queue from its source. Deferred settlements are dropped."""
-    return bytes((entries.PROMOTE, is_forced))
+def encode_promote(*, is_forced: bool, is_rolled_back: bool = False) -> bytes:
+    """Encode an entry that detaches a queue from its source. Deferred settlements are dropped.
+
+    A queue that ``is_rolled_back`` has no dead letter exchange any more, so its dying messages become ready again.
+    """
+    return bytes((entries.PROMOTE, is_forced, is_rolled_back))

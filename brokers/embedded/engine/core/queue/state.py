@@ -311,6 +311,8 @@ class QueueState:
             self._start_term()
             if payload[1]:  # The former primary may have delivered any of the messages.
                 self.redelivered_below = self.next_position
+            if payload[2]:
+                self.dying = {}
             self.promotion = Promotion(index, self.checksum, self.digest())
         else:
             raise ValueError(

@@ -20,7 +20,7 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
-from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
@@ -490,7 +490,8 @@ class Queues:
         site, info = self._guard.site, self._metadata.state.by_group.get(replica.group)
         is_read_only = not site.is_writable if info is None else site.is_read_only(info)
         if replica.state.source is not None and not is_read_only:
-            replica.propose(encode_promote(is_forced=not site.switchover))
+            is_rolled_back = info is not None and info.vhost == ROLLBACK_VHOST
+            replica.propose(encode_promote(is_forced=not site.switchover, is_rolled_back=is_rolled_back))
             self._suspended.add(replica.group)  # The leader starts when that entry is applied.
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.links
