@@ -350,7 +350,7 @@ async def full_disk(pair: Pair) -> None:
     await _start(pair)
     faults = pair.standby.fault_injector
     pair.standby.errors.expected |= {RESOURCE_ALARM_ERROR, LOG_FULL_ERROR}
-    faults.fill_disks(pair.standby.names, pair.rng.choice([0, 50_000, 2_000_000]))
+    faults.fill_disks(pair.standby.names, pair.rng.choice([0, 10_000]))
     await pair.wait(2, 4)
     status = await pair.standby.status()
     require(not status.promotable, Property.STATUS, f"promotable with a full disk: {status}")
