@@ -9,7 +9,7 @@ IMAGE ?= mqconsole
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-http soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-sites soak-processes soak-rabbitmq soak-differential soak-http soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
@@ -141,7 +141,7 @@ SEEDS ?= 100
 # Every part runs even if an earlier one fails.
 soak:
 	@$(MAKE) --no-print-directory --keep-going SEED=$(SEED) \
-		soak-consensus soak-simulations soak-histories soak-recovery soak-processes soak-rabbitmq soak-differential soak-http soak-releases
+		soak-consensus soak-simulations soak-histories soak-recovery soak-sites soak-processes soak-rabbitmq soak-differential soak-http soak-releases
 
 soak-seed:
 	@echo "soak: to reproduce this run, pass SEED=$(SEED) SEEDS=$(SEEDS)"
@@ -160,6 +160,9 @@ soak-histories: $(VENV)/.dev-installed soak-seed
 
 soak-recovery: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.sim.system --workload recovery --seed $(SEED) --seeds $$(($(SEEDS) * 10)) --jobs $(WORKERS)
+
+soak-sites: $(VENV)/.dev-installed soak-seed
+	$(BIN)/python -m tests.sim.system --workload sites --seed $(SEED) --seeds $$(($(SEEDS) * 3)) --jobs $(WORKERS)
 
 soak-processes: $(VENV)/.dev-installed soak-seed
 	$(BIN)/python -m tests.cluster.chaos --seed $(SEED) --seeds $(SEEDS)

@@ -10,6 +10,7 @@ from math import inf
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
+from brokers.embedded.engine.node_process import Node
 from tests.sim.system.faults import LOG_FULL_ERROR, RESOURCE_ALARM_ERROR
 from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, message_id, require
 from tests.sim.system.sites.pair import Pair, stored_ids
@@ -36,6 +37,10 @@ async def _start(pair: Pair) -> None:
     await pair.follow()
     await pair.await_sync()
     await pair.wait(1, 2)
+
+
+def _is_primary(node: Node) -> bool:
+    return node.metadata.state.site.role == "primary"
 
 
 def _maybe_faults(pair: Pair) -> AbstractAsyncContextManager[None]:
@@ -86,6 +91,32 @@ async def split_brain(pair: Pair) -> None:
     pair.workload.start()
     await pair.until(former.is_ready, "the former primary has started")
     await pair.wait(2, 3)
+    pair.heal()
+    await pair.rejoin()
+
+
+@scenario
+async def lag_limit(pair: Pair) -> None:
+    """A primary with a lag limit is cut off, and perhaps paused. A client keeps publishing to it."""
+    pair.max_lag_s = 2.0
+    await _start(pair)
+    former = pair.primary
+    await pair.until(lambda: bool(pair.standby.record and pair.standby.record.is_lag_enforced), "the limit applies")
+    session = await pair.workload.connect(former)
+    pair.cut()
+    is_paused = pair.rng.random() < 0.5
+    pair.note(f"{former} is paused: {is_paused}")
+    for process in former.processes.values():
+        process.stopped = is_paused
+    await pair.promote()
+    await pair.until(lambda: all(map(_is_primary, pair.primary.nodes.values())), "all nodes are promoted")
+    message = pair.workload.publish(await pair.workload.connect(pair.primary), MOVED_QUEUE)
+    await pair.until(lambda: message.confirmed_at < inf, "the new primary confirms")
+    pair.workload.publish(session, MOVED_QUEUE)
+    await asyncio.sleep(0.01)
+    for process in former.processes.values():
+        pair.loop.resume(process)
+    await pair.wait(1, 2)
     pair.heal()
     await pair.rejoin()
 
@@ -272,10 +303,7 @@ async def held_message(pair: Pair) -> None:
     lost = pair.primary
     lost.power_off()
     await pair.promote()
-    await pair.until(
-        lambda: all(node.metadata.state.site.role == "primary" for node in pair.primary.nodes.values()),
-        "all nodes know of the promotion",
-    )
+    await pair.until(lambda: all(map(_is_primary, pair.primary.nodes.values())), "all nodes are promoted")
     client, deliveries = (await pair.workload.connect(pair.primary)).client, []
     while (delivery := await client.get(MOVED_QUEUE)) is not None:
         deliveries.append((message_id(delivery[2]), delivery[1]))
