@@ -130,15 +130,6 @@ def promotion_does_not_wait_for_the_lag_limit() -> None:
 
 
 @bug
-def forced_promotion_does_not_mark_redeliveries() -> None:
-    """Needs ``--workload sites``."""
-    from brokers.embedded.engine.core.queue.standby_entries import encode_promote
-    from brokers.embedded.engine.node.queues import manager
-
-    patch_attributes(manager, {"encode_promote": lambda **flags: encode_promote(**flags | {"is_forced": False})})
-
-
-@bug
 def commits_without_replication() -> None:
     from brokers.embedded.engine.core.raft.group import Group
 

@@ -14,6 +14,7 @@ from brokers.embedded.engine.node_process import Node
 from tests.sim.system.faults import LOG_FULL_ERROR, RESOURCE_ALARM_ERROR
 from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, message_id, require
 from tests.sim.system.sites.pair import Pair, stored_ids
+from tests.sim.system.sites.workload import DELAYED_EXCHANGE
 
 ROLLBACK_ERROR = "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
 ACKED_BEHIND_HELD = 1000
@@ -173,6 +174,27 @@ async def long_outage(pair: Pair) -> None:
             await asyncio.sleep(0.1)
         if pair.rng.random() < 0.5:
             await _lose_primary(pair)
+
+
+@scenario
+async def moved_messages(pair: Pair) -> None:
+    """Messages move during an outage. Afterward, the standby reads their new queue more slowly than the old ones."""
+    pair.max_lag_s = None
+    await pair.follow()
+    await pair.await_sync()
+    session = await pair.workload.connect(pair.primary)
+    for queue in ["work", "work", "retry", "ttl", DELAYED_EXCHANGE] * 30:
+        pair.workload.publish(session, queue)
+    await pair.until(lambda: not session.unconfirmed, "the messages are confirmed")
+    await pair.await_sync()
+    pair.cut()
+    pair.workload.start_consumers(["work", "retry"])
+    await pair.wait(3, 5)
+    await pair.workload.stop()
+    pair.heal()
+    await pair.wait(0.5, 2)
+    pair.workload.start()
+    await _lose_primary(pair)
 
 
 async def _redeclare(pair: Pair) -> None:
