@@ -11,13 +11,13 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.timeouts import WAIT_TIMEOUT_S
 
 
-def simulate(*arguments: str) -> str:
-    """Run the simulation, assert that it passes, and return its output."""
+def simulate(*arguments: str, status: int = 0) -> str:
+    """Run the simulation, assert that it exits with ``status``, and return its output."""
     command = [sys.executable, "-m", "tests.sim.system", *arguments]
     result = subprocess.run(
         command, cwd=PROJECT_ROOT, capture_output=True, text=True, timeout=10 * WAIT_TIMEOUT_S
     )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.returncode == status, result.stdout + result.stderr
     return result.stdout
 
 
@@ -82,3 +82,34 @@ def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
         return [line for line in output.splitlines() if line.startswith("seed 24:")]
 
     assert run("--seed", "24") == run("--seed", "23", "--seeds", "2") != []
+
+
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        ("lag-limit", 1),
+        ("unshipped-epoch", 2),
+        ("long-outage", 6),
+        ("rollback", 1),
+        ("held-message", 8),
+        ("switchover", 0),
+        ("interrupted-switchover", 1),
+        ("first-sync", 7),
+        ("full-disk", 16),
+        ("skewed-clocks", 0),
+    ],
+)
+def test_a_standby_site_accounts_for_every_confirmed_message(scenario: str, seed: int) -> None:
+    simulate("--workload", "sites", "--scenario", scenario, "--seed", str(seed), "--nodes", "1")
+
+
+@pytest.mark.parametrize(
+    ("bug", "scenario", "seed", "violated"),
+    [
+        ("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
+        ("promotion_does_not_wait_for_the_lag_limit", "lag-limit", 1, "one-active-site"),
+    ],
+)
+def test_the_sites_workload_detects_a_planted_bug(bug: str, scenario: str, seed: int, violated: str) -> None:
+    options = "--scenario", scenario, "--seed", str(seed), "--nodes", "1", "--bug", bug
+    assert f"VIOLATED {violated}" in simulate("--workload", "sites", *options, status=1)

@@ -36,12 +36,16 @@ def main() -> int:
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     parser.add_argument("--bug", default="", help="plant a bug from bugs.py and stop when it is detected")
     parser.add_argument(
-        "--workload", choices=("traffic", "gates", "groups", "history", "recovery", "sites"), default="traffic"
+        "--workload",
+        choices=("traffic", "gates", "groups", "history", "recovery", "sites"),
+        default="traffic",
     )
     parser.add_argument(
         "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
     )
-    history = parser.add_argument_group("options of the history, recovery and sites workloads (see docs/testing.md)")
+    history = parser.add_argument_group(
+        "options of the history, recovery and sites workloads (see docs/testing.md)"
+    )
     history.add_argument("--nodes", type=int, choices=(1, 3, 5), help="default: chosen by the seed")
     history.add_argument("--scenario", help="the fault scenario; default: chosen by the seed")
     history.add_argument("--only", choices=list(Property), help="report only this property")

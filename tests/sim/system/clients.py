@@ -8,7 +8,17 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from brokers.embedded.engine.core.amqp.table import encode_table
-from tests.bench.rawclient import START_OK, TUNE_OK, body_frames, long, method, publish, publish_head, short, split
+from tests.bench.rawclient import (
+    START_OK,
+    TUNE_OK,
+    body_frames,
+    long,
+    method,
+    publish,
+    publish_head,
+    short,
+    split,
+)
 
 HEADER, BODY = 2, 3
 
@@ -119,7 +129,9 @@ class Client(asyncio.Protocol):
         """Like ``publish``, with a headers table instead of a priority."""
         self._write(publish(queue, b"\x30\x00" + encode_table(headers) + b"\x02", body))
 
-    def publish_to(self, exchange: str, key: str, body: bytes, headers: dict[str, int | str], priority: int) -> None:
+    def publish_to(
+        self, exchange: str, key: str, body: bytes, headers: dict[str, int | str], priority: int
+    ) -> None:
         """basic.publish to any exchange, persistent."""
         properties = b"\x38\x00" + encode_table(headers) + bytes((2, priority))
         self._write(publish_head(exchange, key, properties, len(body)) + body_frames(body))

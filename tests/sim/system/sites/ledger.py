@@ -95,7 +95,11 @@ class Ledger:
 
     def _check_one_active_site(self, epoch: int, time: float, action: str) -> None:
         for later, started_at in self._first_confirms.items():
-            if later > epoch and time > started_at and self.unfenced_epochs.isdisjoint(range(epoch + 1, later + 1)):
+            if (
+                later > epoch
+                and time > started_at
+                and self.unfenced_epochs.isdisjoint(range(epoch + 1, later + 1))
+            ):
                 raise SiteViolation(
                     Property.ONE_ACTIVE_SITE,
                     f"epoch {later} confirms since {started_at:.3f} s, but epoch {epoch} {action}",
@@ -109,14 +113,20 @@ class Ledger:
         if earlier and delivery.queue != MOVED_QUEUE:
             require(delivery.is_redelivered, Property.REDELIVERY, f"not marked as redelivered: {message}")
             left = self.unsettled.get(delivery.epoch - 1)
-            if left is not None and delivery.epoch not in self.recovery_times and earlier[0].epoch < delivery.epoch:
+            if (
+                left is not None
+                and delivery.epoch not in self.recovery_times
+                and earlier[0].epoch < delivery.epoch
+            ):
                 require(
                     (delivery.queue, message.id) in left,
                     Property.REDELIVERY,
                     f"a switchover redelivered the settled {message}",
                 )
         require(
-            not message.is_duplicate or self.recovery_times, Property.QUEUE_RULES, f"not deduplicated: {message}"
+            not message.is_duplicate or self.recovery_times,
+            Property.QUEUE_RULES,
+            f"not deduplicated: {message}",
         )
         if message.group is not None and len(message.deliveries) == 1:
             newest = self._newest_in_group.get(message.group, -1)
@@ -126,7 +136,8 @@ class Ledger:
     def is_at_risk(self, message: Message) -> bool:
         """Return whether a forced promotion has announced that it may leave ``message`` behind."""
         return any(
-            message.epoch < epoch and message.confirmed_at > time for epoch, time in self.recovery_times.items()
+            message.epoch < epoch and message.confirmed_at > time
+            for epoch, time in self.recovery_times.items()
         )
 
     def find_missing(self, stored: Collection[int], before: float = inf) -> list[Message]:

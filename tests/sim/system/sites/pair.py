@@ -80,7 +80,11 @@ class Pair:
         """Drop the packets between the sites, in one or both directions. The connections stay open."""
         first, second = ([p.name for p in site.processes.values()] for site in self.sites)
         forward, backward = set(product(first, second)), set(product(second, first))
-        links = self.rng.choice([forward, backward, forward | backward]) if cause == "fault" else forward | backward
+        links = (
+            self.rng.choice([forward, backward, forward | backward])
+            if cause == "fault"
+            else forward | backward
+        )
         self.note(f"the link is cut ({cause})")
         self._set_cuts(cause, links)
 
@@ -152,7 +156,8 @@ class Pair:
         invitation = await self.primary.send(api.StandbyInvite(self.max_lag_s))
         await self.standby.send(api.StandbyFollow(invitation["invitation"]))
         await self.until(
-            lambda: all(node.metadata.state.site.key for node in self.standby.nodes.values()), "all nodes follow"
+            lambda: all(node.metadata.state.site.key for node in self.standby.nodes.values()),
+            "all nodes follow",
         )
         self.workload.knows_second_site = True
 
@@ -210,7 +215,9 @@ class Pair:
         stranded = await site.send(api.StandbyStranded())
         contents = await site.await_contents()
         for queue in stranded:
-            saved = [m for position, m in contents[queue.vhost, queue.name].items() if position >= queue.first]
+            saved = [
+                m for position, m in contents[queue.vhost, queue.name].items() if position >= queue.first
+            ]
             require(len(saved) == queue.messages, Property.STATUS, f"{queue} has {len(saved)} such messages")
             for message in saved:
                 self.ledger.messages[message].is_stranded = True
@@ -261,7 +268,9 @@ class Pair:
             if self.loop.now > deadline:
                 ours, theirs = ours or {}, theirs or {}
                 different = [key for key in sorted(ours | theirs) if ours.get(key) != theirs.get(key)]
-                details = [f"{key}: {ours.get(key)!s:.200} != {theirs.get(key)!s:.200}" for key in different[:4]]
+                details = [
+                    f"{key}: {ours.get(key)!s:.200} != {theirs.get(key)!s:.200}" for key in different[:4]
+                ]
                 raise SiteViolation(Property.CONVERGENCE, f"{details}; {await self.standby.status()}")
 
     async def drain(self) -> None:
@@ -273,11 +282,15 @@ class Pair:
         def is_drained() -> bool:
             leaders = site.leaders()
             return leaders is not None and not any(
-                replica.state.messages for (v, name), (_, replica) in leaders.items() if v == "/" and name not in KEPT
+                replica.state.messages
+                for (v, name), (_, replica) in leaders.items()
+                if v == "/" and name not in KEPT
             )
 
         await self.until(is_drained, f"the queues of {site} are consumed")
         await self.workload.stop()
         stored = stored_ids(await site.await_contents())
-        retained = {key: m for key, m in (await self.standby.await_contents()).items() if key[0] == ROLLBACK_VHOST}
+        retained = {
+            key: m for key, m in (await self.standby.await_contents()).items() if key[0] == ROLLBACK_VHOST
+        }
         self.ledger.check_durability(stored | stored_ids(retained))

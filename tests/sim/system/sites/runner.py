@@ -48,7 +48,9 @@ async def _simulate(pair: Pair, scenario: str) -> None:
     require(pair.recovery_point_checks, Property.STATUS, "the recovery point was never checked")
 
 
-def run_seed(loop: Loop, network: Network, rng: random.Random, options: Options, seed: int, home: Path) -> list[str]:
+def run_seed(
+    loop: Loop, network: Network, rng: random.Random, options: Options, seed: int, home: Path
+) -> list[str]:
     """Run one seed, print its result, and return the violated properties."""
     patch_attributes(uuid, {"uuid4": lambda: uuid.UUID(int=rng.getrandbits(128))})  # The cluster IDs.
     # Everything is drawn even if an option overrides it, so that the option reproduces the run.
@@ -69,7 +71,11 @@ def run_seed(loop: Loop, network: Network, rng: random.Random, options: Options,
     except Exception as error:
         default = Property.PROGRESS if isinstance(error, Violation) else Property.ERRORS
         violated = [str(error.property if isinstance(error, SiteViolation) else default)]
-        details = error if isinstance(error, Violation) and " failed: " not in str(error) else traceback.format_exc()
+        details = (
+            error
+            if isinstance(error, Violation) and " failed: " not in str(error)
+            else traceback.format_exc()
+        )
         outcome = "\n  ".join([f"VIOLATED {violated[0]}: {details}", *pair.primary.errors.messages[:1]])
     messages = pair.ledger.messages
     print(

@@ -16,7 +16,9 @@ from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, 
 from tests.sim.system.sites.pair import Pair, stored_ids
 from tests.sim.system.sites.workload import DELAYED_EXCHANGE
 
-ROLLBACK_ERROR = "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
+ROLLBACK_ERROR = (
+    "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
+)
 ACKED_BEHIND_HELD = 1000
 """With the scaled-down thresholds, this many messages fill several segments and cause a compaction."""
 MAX_IDLE_RECOVERY_POINT_S = 1.0
@@ -77,7 +79,7 @@ async def _require_refusal(pair: Pair, reason: str) -> None:
 
 @scenario
 async def split_brain(pair: Pair) -> None:
-    """The primary keeps its clients during a promotion. It restarts a day later, and cannot reach the other site."""
+    """The primary keeps its clients during a promotion. It restarts a day later, still cut off."""
     await _start(pair)
     former = pair.primary
     async with _maybe_faults(pair):
@@ -102,7 +104,9 @@ async def lag_limit(pair: Pair) -> None:
     pair.max_lag_s = 2.0
     await _start(pair)
     former = pair.primary
-    await pair.until(lambda: bool(pair.standby.record and pair.standby.record.is_lag_enforced), "the limit applies")
+    await pair.until(
+        lambda: bool(pair.standby.record and pair.standby.record.is_lag_enforced), "the limit applies"
+    )
     session = await pair.workload.connect(former)
     pair.cut()
     is_paused = pair.rng.random() < 0.5
@@ -165,7 +169,9 @@ async def long_outage(pair: Pair) -> None:
 
     pair.workload.start()
     await pair.until(is_released, "the primary releases the entries that the standby has not read")
-    require(pair.standby.logical_state() == before, Property.CONVERGENCE, "the standby has changed its queues")
+    require(
+        pair.standby.logical_state() == before, Property.CONVERGENCE, "the standby has changed its queues"
+    )
     pair.heal()
     async with _maybe_faults(pair):
         for _ in range(pair.rng.randint(1, 20)):
@@ -178,7 +184,7 @@ async def long_outage(pair: Pair) -> None:
 
 @scenario
 async def moved_messages(pair: Pair) -> None:
-    """Messages move during an outage. Afterward, the standby reads their new queue more slowly than the old ones."""
+    """Messages move during an outage. The standby then reads their new queue more slowly than the old ones."""
     pair.max_lag_s = None
     await pair.follow()
     await pair.await_sync()
@@ -316,7 +322,7 @@ async def held_message(pair: Pair) -> None:
     session.client.on_message = on_message
     await session.client.consume(MOVED_QUEUE, 200)
     while len(messages) <= ACKED_BEHIND_HELD:
-        messages += [pair.workload.publish(session, MOVED_QUEUE) for _ in range(100)]
+        messages.extend(pair.workload.publish(session, MOVED_QUEUE) for _ in range(100))
         await pair.until(lambda: messages[-1].acks > 0, "the messages are acked")
     if not follows_first:
         await pair.follow()
@@ -354,18 +360,24 @@ async def interrupted_switchover(pair: Pair) -> None:
 
     async def crash_at(role: str, old_primary_is_watched: bool) -> None:
         watched = pair.primary if old_primary_is_watched else pair.standby
-        while not watched.has_role(role):  # noqa: ASYNC110
+        while not watched.has_role(role):
             if is_done:
                 return
             await asyncio.sleep(0.005)
         await asyncio.sleep(pair.rng.choice([0, 0.01, 0.1, 0.3]))
         site = pair.rng.choice(pair.sites)
-        names = [pair.rng.choice(site.names)] if site.coordinator is None else [site.coordinator.local.me.name]
-        await asyncio.gather(*(pair.crash(site, name) for name in pair.rng.choice([names, names, site.names])))
+        names = (
+            [pair.rng.choice(site.names)] if site.coordinator is None else [site.coordinator.local.me.name]
+        )
+        await asyncio.gather(
+            *(pair.crash(site, name) for name in pair.rng.choice([names, names, site.names]))
+        )
 
     for _ in range(2):
         is_done = False
-        steps = pair.rng.sample([("draining", True), ("demoted", True), ("primary", False), ("standby", True)], 2)
+        steps = pair.rng.sample(
+            [("draining", True), ("demoted", True), ("primary", False), ("standby", True)], 2
+        )
         crashes = asyncio.gather(*(crash_at(*step) for step in steps))
         await pair.switch_over(operators=2)
         is_done = True
@@ -402,8 +414,7 @@ async def full_disk(pair: Pair) -> None:
     pair.standby.errors.expected |= {RESOURCE_ALARM_ERROR, LOG_FULL_ERROR}
     faults.fill_disks(pair.standby.names, pair.rng.choice([0, 10_000]))
     await pair.wait(2, 4)
-    status = await pair.standby.status()
-    require(not status.promotable, Property.STATUS, f"promotable with a full disk: {status}")
+    await _require_refusal(pair, "with a full disk")
     faults.free_disks()
     await pair.await_sync()
     await _lose_primary(pair)

@@ -28,7 +28,17 @@ QueueKey = tuple[str, str]
 """The virtual host and the name."""
 Contents = dict[QueueKey, dict[int, int]]
 """The ID of each unsettled message, by queue and position."""
-LOGICAL_STATE = ("next_position", "messages", "settled", "counts", "retries", "dying", "keys", "priorities", "gate")
+LOGICAL_STATE = (
+    "next_position",
+    "messages",
+    "settled",
+    "counts",
+    "retries",
+    "dying",
+    "keys",
+    "priorities",
+    "gate",
+)
 """The part of ``replicated_state`` that does not depend on a site's log."""
 
 
@@ -41,6 +51,8 @@ class SiteWorld(World):
         super().__init__(loop, network, rng, home, 0, node_count, port, site=home.name)
         self.is_down = False
         """True while a scenario keeps all nodes stopped."""
+        self._calls: list[asyncio.Task[object]] = []
+        """Keeps references, because freeing the call of a killed node would run its cleanup code."""
         self._message_ids: dict[tuple[int, int], int] = {}
         for name in self.names:
             self.processes[name] = Process(name, site=self.site)
@@ -87,6 +99,7 @@ class SiteWorld(World):
         process, context = self.processes[name], copy_context()
         context.run(owner.set, process)
         call = asyncio.create_task(self.apis[name].call(command.method, command.to_params()), context=context)
+        self._calls.append(call)
         while not call.done():
             if not process.alive:
                 raise unavailable(f"{self}{name} was killed")
@@ -101,7 +114,9 @@ class SiteWorld(World):
                 return await self.try_send(command)
             except ControlError as error:
                 if self.loop.now > deadline:
-                    raise SiteViolation(Property.PROGRESS, f"{self} keeps refusing {command}: {error}") from error
+                    raise SiteViolation(
+                        Property.PROGRESS, f"{self} keeps refusing {command}: {error}"
+                    ) from error
             await asyncio.sleep(0.2)
 
     async def status(self) -> SiteStatus:
@@ -144,7 +159,9 @@ class SiteWorld(World):
 
     def contents(self) -> Contents | None:
         leaders = self.leaders()
-        return None if leaders is None else {key: self._read(replica) for key, (_, replica) in leaders.items()}
+        return (
+            None if leaders is None else {key: self._read(replica) for key, (_, replica) in leaders.items()}
+        )
 
     async def await_contents(self) -> Contents:
         await self.until(lambda: self.leaders() is not None, f"all queues of {self} have a leader")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from brokers.embedded.engine.control import api
@@ -98,7 +99,9 @@ class Workload:
     def start_consumers(self, queues: Sequence[str]) -> None:
         self._is_consuming = True
         self._consumers = [
-            self._run(partial(self._consume, queue), lambda: self._is_consuming, self._rng.choice(self._sites))
+            self._run(
+                partial(self._consume, queue), lambda: self._is_consuming, self._rng.choice(self._sites)
+            )
             for queue in queues
         ]
 
@@ -127,10 +130,9 @@ class Workload:
                         session = await self.connect(site)
                     except (ConnectionClosed, TimeoutError):
                         continue
-                    try:
+                    # Its messages then remain unconfirmed or unacked in the ledger.
+                    with suppress(ConnectionClosed, TimeoutError):
                         await work(session)
-                    except (ConnectionClosed, TimeoutError):
-                        pass  # Its messages remain unconfirmed or unacked in the ledger.
                     session.client.close()
                     break
                 await asyncio.sleep(self._rng.uniform(0.05, 0.4))
@@ -152,7 +154,9 @@ class Workload:
         elif queue == DELAYED_EXCHANGE:
             headers["x-delay"] = rng.choice([200, 2500])
         elif queue == "unique" and rng.random() < 0.3:
-            originals = [m for m in ledger.messages if m.queue == queue and m.deliveries and not m.is_duplicate]
+            originals = [
+                m for m in ledger.messages if m.queue == queue and m.deliveries and not m.is_duplicate
+            ]
             if originals:
                 headers["x-deduplication-header"], message.is_duplicate = rng.choice(originals).id, True
         body = message.id.to_bytes(ID_BYTES) + bytes(rng.choice([0, 0, 100, 1500]))
@@ -192,5 +196,5 @@ class Workload:
         client.on_message = on_message
         await client.consume(queue, rng.choice([3, 10, 50]))
         end = self._loop.now + rng.uniform(2, SILENCE_TIMEOUT_S)
-        while self._is_consuming and not client.is_closed and self._loop.now < end:  # noqa: ASYNC110
+        while self._is_consuming and not client.is_closed and self._loop.now < end:
             await asyncio.sleep(0.25)
