@@ -201,3 +201,21 @@ def test_standby_in_a_disk_alarm_still_reads_settlements(make_cluster: MakeClust
     publish(primary, "orders", 2)
     wait_for_round(standby)
     standby.wait_for(lambda: standby.queue("orders")["messages"] == 2, "the purge")
+
+
+def test_forced_promotion_of_a_fenced_site_marks_its_messages_as_redelivered(
+    make_cluster: MakeCluster,
+) -> None:
+    first, second = make_cluster(1).start(), make_cluster(1).start()
+    follow(first, second)
+    first.control.send(api.DeclareQueue(vhost="/", name="orders"))
+    publish(first, "orders")
+    wait_for_round(second)
+    second.control.send(api.StandbyPromote(status(second).epoch))
+    first.wait_for(lambda: status(first).role == "fenced", "the fence")
+    second.close()
+    first.control.send(api.StandbyPromote(status(first).epoch, force=True))
+    first.wait_for(lambda: status(first).is_active, "the promotion")
+    with channel_on(first, "node1") as channel:
+        method, _, _ = channel.basic_get("orders")
+    assert method.redelivered

@@ -70,7 +70,7 @@ class Queue:
         self.apply([Replicated(self.state.source, release_through=index).encode()])
 
     def promote(self, *, is_forced: bool = True) -> None:
-        self.apply([standby_entries.encode_promote(is_forced=is_forced)])
+        self.apply([standby_entries.encode_promote(2, is_forced=is_forced)])
 
     @property
     def unsettled(self) -> list[int]:

@@ -50,6 +50,8 @@ class Site:
     """The ID of the switchover that has demoted this site, or that has promoted it."""
     declined_switchover: str = ""
     """The ID of a switchover that this standby will never complete, so that the primary may resume."""
+    first_own_group: int = 0
+    """The lowest Raft group of the queues that were declared after the site's last promotion."""
     synced_at: int = 0
     """On a standby, all messages that were confirmed before this time are stored. 0 before the first sync."""
     clock_offset_ms: int | None = None

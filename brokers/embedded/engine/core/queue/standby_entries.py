@@ -30,6 +30,7 @@ _CURSOR: Final = Struct(">BQQQI")
 _BOUNDS: Final = Struct(">QQ")
 _LENGTH: Final = Struct(">I")
 _GAP: Final = Struct(">BQ")
+_PROMOTE: Final = Struct(">BQ??")
 _OMITTED_KINDS: Final = (entries.MOVE, entries.JOURNAL, entries.CLOSE)
 """A closed queue is deleted, which the standby learns from the definitions."""
 
@@ -54,7 +55,7 @@ COPYING: Final = Cursor(0, 0, 0, 0)
 
 
 class Promotion(NamedTuple):
-    """The log index and checksum at which a queue was promoted, and the ``QueueState.digest`` at that index.
+    """The log index and checksum at which a queue was promoted in ``epoch``, and its ``QueueState.digest`` there.
 
     A queue of the other site with the same digest can follow the log from there, without a base snapshot.
     """
@@ -62,6 +63,7 @@ class Promotion(NamedTuple):
     index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
     checksum: int
     digest: str
+    epoch: int
 
 
 @dataclass(slots=True)
@@ -168,9 +170,14 @@ def decode_cursor(entry: bytes) -> Cursor:
     return Cursor(*_CURSOR.unpack_from(entry)[1:])
 
 
-def encode_promote(*, is_forced: bool, is_rolled_back: bool = False) -> bytes:
+def encode_promote(epoch: int, *, is_forced: bool, is_rolled_back: bool = False) -> bytes:
     """Encode an entry that detaches a queue from its source. Deferred settlements are dropped.
 
     A queue that ``is_rolled_back`` has no dead letter exchange any more, so its dying messages become ready again.
     """
-    return bytes((entries.PROMOTE, is_forced, is_rolled_back))
+    return _PROMOTE.pack(entries.PROMOTE, epoch, is_forced, is_rolled_back)
+
+
+def decode_promote(entry: bytes) -> tuple[int, bool, bool]:
+    """Return the arguments of ``encode_promote``."""
+    return _PROMOTE.unpack(entry)[1:]

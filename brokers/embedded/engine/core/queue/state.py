@@ -307,13 +307,14 @@ class QueueState:
             for name in _BASE_ATTRIBUTES:
                 setattr(self, name, getattr(base, name))
         elif kind == entries.PROMOTE:
+            epoch, is_forced, is_rolled_back = standby_entries.decode_promote(payload)
             self.source, self.deferred = None, []
             self._start_term()
-            if payload[1]:  # The former primary may have delivered any of the messages.
+            if is_forced:  # The former primary may have delivered any of the messages.
                 self.redelivered_below = self.next_position
-            if payload[2]:
+            if is_rolled_back:
                 self.dying = {}
-            self.promotion = Promotion(index, self.checksum, self.digest())
+            self.promotion = Promotion(index, self.checksum, self.digest(), epoch)
         else:
             raise ValueError(
                 f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?"
@@ -349,18 +350,13 @@ class QueueState:
         self.next_position = end
 
     def digest(self) -> str:
-        """Return a hash of the messages and their delivery state, which does not depend on the site's log."""
-        tables = [sorted(table.items()) for table in (self.counts, self.dying, self.retries)]
-        deferred = [batch.index for batch in self.deferred]
-        parts = [
-            self.term_starts[-1:],
-            self.next_position,
-            list(self.settled.runs()),
-            tables,
-            self.gate,
-            deferred,
-        ]
-        return sha256(json.dumps(parts).encode()).hexdigest()
+        """Return a hash of the messages and their delivery state, which does not depend on the site's log.
+
+        The tables can be large. Their sizes are enough, because they only grow until a message is settled.
+        """
+        sizes = [sum(self.counts.values()), len(self.retries), len(self.dying), len(self.deferred)]
+        parts = [self.term_starts[-1:], self.next_position, self.settled.floor, sizes, self.gate]
+        return sha256(json.dumps(parts).encode() + self.settled.to_ints().tobytes()).hexdigest()
 
     def _publish(self, index: int, payload: bytes) -> Enqueued | OutOfOrder:
         stamp, accepted, origin, serial, size, flags, body_bytes = entries.publish_head(payload)

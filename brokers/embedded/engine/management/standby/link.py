@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from brokers.embedded.engine import machine_keys, resolver
@@ -11,6 +12,7 @@ from brokers.embedded.engine.control import api, auth
 from brokers.embedded.engine.control.client import describe_error
 from brokers.embedded.engine.control.protocol import (
     NO_QUORUM,
+    UNAVAILABLE,
     VERSION,
     ControlError,
     LineStream,
@@ -29,6 +31,10 @@ def parse_address(address: str) -> tuple[str, int]:
     if host is None or not (port.isascii() and port.isdigit() and 0 < int(port) <= MAX_PORT):
         raise bad_params(f"{address!r:.80} is not the address of a cluster port; use the form host:port")
     return host, int(port)
+
+
+class _ConnectionLost(ControlError):
+    """The other side has closed a connection, which it may have done while the connection was idle."""
 
 
 class SiteLink:
@@ -58,7 +64,12 @@ class SiteLink:
 
     async def send(self, command: api.Command[api.Result]) -> api.Result:
         """Run ``command`` on the other site. Raise its ControlError, or ``unavailable`` if it does not answer."""
-        address, stream = self._idle.pop() if self._idle else await self._connect()
+        if self._idle and api.is_retryable(command.method):
+            with suppress(_ConnectionLost):
+                return await self._send(command, *self._idle.pop())
+        return await self._send(command, *await self._connect())
+
+    async def _send(self, command: api.Command[api.Result], address: str, stream: LineStream) -> api.Result:
         # A large response on a slow link takes long, so the limit is on silence, not on the whole call.
         stream.read_timeout_s = command.timeout_s
         try:
@@ -70,8 +81,9 @@ class SiteLink:
         except (EOFError, OSError) as error:
             stream.abort()
             self._avoid(address)
-            raise unavailable(
-                f"the other site did not answer at {address}: {describe_error(error)}"
+            error_type = ControlError if isinstance(error, TimeoutError) else _ConnectionLost
+            raise error_type(
+                UNAVAILABLE, f"the other site did not answer at {address}: {describe_error(error)}"
             ) from error
         except BaseException:
             stream.abort()

@@ -20,7 +20,7 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
-from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST, Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
@@ -489,9 +489,11 @@ class Queues:
             return
         site, info = self._guard.site, self._metadata.state.by_group.get(replica.group)
         is_read_only = not site.is_writable if info is None else site.is_read_only(info)
-        if replica.state.source is not None and not is_read_only:
-            is_rolled_back = info is not None and info.vhost == ROLLBACK_VHOST
-            replica.propose(encode_promote(is_forced=not site.switchover, is_rolled_back=is_rolled_back))
+        if info is not None and not is_read_only and _needs_promotion(site, info, replica.state):
+            is_rolled_back = info.vhost == ROLLBACK_VHOST
+            replica.propose(
+                encode_promote(site.epoch, is_forced=not site.switchover, is_rolled_back=is_rolled_back)
+            )
             self._suspended.add(replica.group)  # The leader starts when that entry is applied.
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.links
@@ -898,6 +900,17 @@ class Queues:
                 if node != self._me and not self._replication.multi.is_peer_alive(node):
                     leader.attachments.stop_waiting_for(node)
                     self.schedule_leader(replica)
+
+
+def _needs_promotion(site: Site, info: QueueInfo, state: QueueState) -> bool:
+    """Return whether a writable queue has yet to record that its site was promoted.
+
+    A queue without a source needs that too: the other site may have delivered the messages of a former primary.
+    """
+    if state.source is not None:
+        return True
+    is_inherited = info.group < site.first_own_group and is_replicated(info)
+    return is_inherited and (state.promotion is None or state.promotion.epoch < site.epoch)
 
 
 def _take_for_slice(items: deque[Item]) -> Iterable[Item]:

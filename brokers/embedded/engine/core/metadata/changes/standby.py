@@ -39,7 +39,10 @@ def change_site(state: MetadataState, command: Command) -> tuple[object, list[Ev
     if changes.keys() <= PROGRESS_FIELDS:
         state.site = before.with_changes(changes)
         return None, []
-    state.site = after = before.with_changes({**changes, "version": before.version + 1})
+    after = before.with_changes({**changes, "version": before.version + 1})
+    if after.is_writable and (before.role == "promoting" or 0 < before.epoch < after.epoch):
+        after = replace(after, first_own_group=state.next_group)
+    state.site = after
     events: list[Event] = [SiteChanged(before, after)]
     if after.is_writable and not before.is_writable:
         events += state.remove_queues(filter(is_staging, _sorted_queues(state)))
