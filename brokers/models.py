@@ -135,12 +135,12 @@ class Cluster(models.Model):
     def complete_backups(self) -> models.QuerySet[Backup]:
         """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
-        Partial or damaged ones, the demo's, and the by-products of restoring a queue must not silence the alerts.
+        Partial or damaged ones, the demo's, and the by-products of other operations must not silence the alerts.
         """
         return (
             self.backups.filter(completed__isnull=False, partial=False, problem="", damage="")
             .exclude(name__in=Demo.objects.values("backup_name"))
-            .exclude(operation__kind="restore-queue")
+            .exclude(operation__kind__in=("restore-queue", "standby-rejoin"))
         )
 
     def queues(self) -> list[Queue]:

@@ -43,6 +43,7 @@ __all__ = [
     "export_pause",
     "extend_checksum",
     "find_complete_entries",
+    "split_messages",
 ]
 
 

@@ -1,4 +1,4 @@
-"""Convert the lines of a message export back to the broker's message format."""
+"""Convert between the lines of a message export and the broker's message format."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from brokers.embedded.engine.control.message_codec import parse_payload, parse_properties
+from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties, wire_headers_of
+from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import ControlError, validate
 from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -32,6 +33,11 @@ class _Exported(Struct):
     properties: Mapping[str, object] = {}
     headers: Mapping[str, object] = {}
     wire_headers: str | None = None
+
+
+def to_exported(route: bytes, header: bytes, body: bytes) -> Message:
+    """Return a stored message as a line of an export."""
+    return message_to_json(route, header, body, len(body)) | wire_headers_of(header)
 
 
 def encode_exported(row: dict[str, Any]) -> bytes:

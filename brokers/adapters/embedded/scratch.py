@@ -1,4 +1,4 @@
-"""A temporary single-node cluster, used to verify a backup by restoring it."""
+"""A temporary single-node cluster, used to verify a backup and to rehearse a promotion."""
 
 from __future__ import annotations
 
@@ -40,6 +40,8 @@ class ScratchCluster:
     cluster: Cluster
     process: subprocess.Popen[bytes]
     log: Path
+    address: str
+    """The ``host:port`` of its cluster port."""
 
     def wait_until_ready(self) -> Iterator[None]:
         """Poll until the cluster is ready, yielding between polls so that the caller can report progress.
@@ -117,7 +119,7 @@ def _run_cluster(home: Path) -> Iterator[ScratchCluster]:
                 start_new_session=True,
                 preexec_fn=terminate_with_parent(),
             )
-        yield ScratchCluster(EmbeddedCluster(home), process, log)
+        yield ScratchCluster(EmbeddedCluster(home), process, log, f"{config.host}:{config.nodes[0].peer}")
     finally:
         if process is not None:
             process.terminate()

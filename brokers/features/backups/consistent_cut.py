@@ -56,6 +56,8 @@ class QueueBackupRanges:
     group: int
     runs: PositionRanges
     nodes: Sequence[str]
+    end: int
+    """The position of the first message that was published after the cut."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,9 +119,8 @@ def take_consistent_cut(
         if group != state.group:
             continue  # deleted and redeclared during the cut, so the new queue postdates the backup
         nodes = [node, *(r.node for r in initial_sources[key].replicas if r.node != node and r.present)]
-        results.append(
-            QueueBackupRanges(initial_sources[key], group, _extend_ranges(state.runs, state.next, end), nodes)
-        )
+        runs = _extend_ranges(state.runs, state.next, end)
+        results.append(QueueBackupRanges(initial_sources[key], group, runs, nodes, end))
     return ConsistentCut(results, [initial_sources[key] for key in sorted(unopened | leaderless)], cut_time)
 
 

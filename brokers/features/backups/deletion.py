@@ -15,7 +15,7 @@ from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
-READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "verify")
+READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "standby-rejoin", "verify")
 """Operation types that read the backup named in their parameters for as long as they are open."""
 
 

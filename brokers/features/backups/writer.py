@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Any, Final
 
 from django.db import transaction
@@ -80,9 +81,17 @@ class _Part:
 
 
 class BackupWriter:
-    """Writes the backup for one ``Backup`` row."""
+    """Writes the backup for one ``Backup`` row. It omits each queue's messages before ``first_positions``."""
 
-    def __init__(self, cluster: Cluster, backup: Backup, keys: Keys, store: Store) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        backup: Backup,
+        keys: Keys,
+        store: Store,
+        first_positions: Mapping[SourceKey, int] | None = None,
+    ) -> None:
+        self._first_positions = first_positions or {}
         self._cluster = cluster
         self._content: Content = cluster.content()
         self._backup = backup
@@ -182,7 +191,9 @@ class BackupWriter:
                 group=item.group,
                 nodes=list(item.nodes),
                 depth=message_counts.get(item.source.key[:2], 0),
-                runs=_pack([position for run in item.runs for position in run]),
+                runs=_pack(
+                    _ranges_from(list(chain(*item.runs)), self._first_positions.get(item.source.key, 0))
+                ),
             )
             for number, item in enumerate(result.queues, 1)
         )

@@ -1,22 +1,31 @@
-"""``mqconsole backup``: create, list, verify, import and schedule backups."""
+"""``mqconsole backup``: create, list, search, verify, import and schedule backups."""
 
 from __future__ import annotations
 
 import json
 from argparse import ArgumentParser
+from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 
 from brokers.adapters.compat.definitions import for_rabbitmq
+from brokers.adapters.interfaces.messages import MessageSearch
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.reader import BackupReader
+from brokers.features.backups.search import search_backup
+from brokers.framework.message_audit import record_message_access
+from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.utils import plurals
+from brokers.utils.naming import queue_name
 from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.discovery import list_unregistered, read_manifests
 from brokers.features.backups.integrity import check_backups
-from brokers.features.backups.operations.backup import AdoptBackups
+from brokers.features.backups.operations.backup import AdoptBackups, partial_warnings
 from brokers.features.backups.operations.scheduling import (
     SCHEDULE_LIMITS,
     SetBackupSchedule,
@@ -39,6 +48,8 @@ from brokers.management.common import (
 from brokers.management.options import add_parameter_options
 from brokers.models import Backup, Cluster
 
+PREVIEW_CHARS: Final = 100
+
 
 class Command(ClusterCommand):
     """Create and manage backups, which are stored in MQ_BACKUPS."""
@@ -51,6 +62,15 @@ class Command(ClusterCommand):
         add_risk_option(create, "write to a store that has none of the earlier backups")
 
         subcommands.add("list", "list the backups of the cluster")
+
+        search = subcommands.add(
+            "search",
+            "list the messages in a backup that match a query",
+            "With --json, each line is a complete message, which 'mqconsole import' can publish.",
+        )
+        search.add_argument("name", help="name of the backup")
+        search.add_argument("query", nargs="?", default="", help="search terms (default: all messages)")
+        add_backup_selection_options(search)
 
         verify = subcommands.add("verify", "restore a backup into a temporary cluster and compare the result")
         verify.add_argument("name", help="name of the backup")
@@ -94,6 +114,8 @@ class Command(ClusterCommand):
                 run_and_report(self, operation, options["json"])
             case "list":
                 self._list(cluster, options["json"])
+            case "search":
+                self._search(cluster, options)
             case "definitions":
                 self.stdout.write(self._definitions(cluster, options["file"]))
             case "verify":
@@ -148,6 +170,23 @@ class Command(ClusterCommand):
             self.stdout.write(
                 f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {verification}"
             )
+
+    def _search(self, cluster: Cluster, options: Mapping[str, Any]) -> None:
+        backup = BackupReader(Store(), options["name"], Keys.load())
+        search = MessageSearch.parse(options["query"])
+        selection = build_selection(options["queue"], options["delayed"])
+        record_message_access(cluster, "searched", None, backup=backup.manifest.name)
+        gaps: Counter[str] = Counter()
+        count = 0
+        for row in search_backup(backup, selection, search, gaps):
+            count += 1
+            if options["json"]:
+                self.stdout.write(json.dumps(row))
+            else:  # repr() escapes the control characters that a publisher could send to this terminal.
+                source = f"{queue_name(row['vhost'], row['queue'])!r}  {row['position']}"
+                self.stdout.write(f"{source}  {row['routing_key']!r}  {row['payload'][:PREVIEW_CHARS]!r}")
+        notes = (*partial_warnings(backup.manifest.read_failures), *describe_search_gaps(gaps))
+        self.stderr.write("\n".join((f"Found {plurals.messages(count)}.", *notes)), str)
 
     def _adopt(self, cluster: Cluster, name: str | None, as_json: bool) -> None:
         """Register the backup ``name``, or all unregistered backups that have a valid manifest."""

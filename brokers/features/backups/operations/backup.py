@@ -72,6 +72,9 @@ class BackUpParameters(Parameters):
         default=False, description="True if the backup is made for the console's database only."
     )
     name: Internal[str] = Field(default="", description="Name of the new backup.")
+    first_positions: Internal[list[int]] = Field(
+        default=[], description="For each of the queues, the position of the first message to save."
+    )
 
 
 class BackUp(BackgroundOperation[BackUpParameters]):
@@ -191,7 +194,10 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             )
         total = None
         last = 0
-        for done, note in BackupWriter(cluster, backup, keys, Store()).steps(job.params.queues):
+        first_positions: dict[Any, int] = dict(
+            zip(map(tuple, job.params.queues or ()), job.params.first_positions, strict=False)
+        )
+        for done, note in BackupWriter(cluster, backup, keys, Store(), first_positions).steps(job.params.queues):
             if total is None:
                 backup_scope = BackupScope(job.params.queues)
                 included = list_sources(cluster.snapshot().queues, cluster.content(), backup_scope)

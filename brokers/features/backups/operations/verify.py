@@ -236,7 +236,7 @@ def _verify_queue(
                 )
             yield batch.written
     digests = []
-    for group in regroup_blocks(_read_back(content, target.key), [part.messages for part in queue.parts]):
+    for group in regroup_blocks(read_back(content, target.key), [part.messages for part in queue.parts]):
         digest = MessageDigest(group)
         digests.append(digest)
         yield digest.messages
@@ -249,7 +249,8 @@ def _verify_queue(
         )
 
 
-def _read_back(content: Content, target: SourceKey) -> Iterator[MessageBlock]:
+def read_back(content: Content, target: SourceKey) -> Iterator[MessageBlock]:
+    """Yield the unsettled messages of a queue of a temporary cluster."""
     opened = content.open("node1", [target])[0]
     runs = list(opened.runs)
     reader = BlockReader()

@@ -1,0 +1,31 @@
+"""Search the messages in a backup without restoring it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from brokers.adapters.entries import split_messages
+from brokers.adapters.exported_messages import to_exported
+from brokers.adapters.interfaces.messages import MessageSearch
+from brokers.features.backups.reader import BackupReader, select_queues
+from brokers.features.backups.selection import Selection
+
+
+def search_backup(
+    backup: BackupReader, selection: Selection, search: MessageSearch, gaps: Counter[str]
+) -> Iterator[dict[str, Any]]:
+    """Yield the matching messages in the format of an export, with their ``vhost`` and ``queue``.
+
+    ``gaps`` counts the messages that could not be searched completely, by ``SearchGap``. Raises BackupError.
+    """
+    for queue in select_queues(backup.manifest, selection):
+        source = {"vhost": queue.vhost, "queue": queue.name, "delayed": queue.delayed}
+        for block in (block for part in queue.parts for block in backup.read_part(part)):
+            for position, message in enumerate(split_messages(block.ends, block.data), block.first):
+                result = search.examine(*message)
+                if result.is_match:
+                    yield {**source, "position": position, "at": block.stamp / 1000, **to_exported(*message)}
+                elif result.gap is not None:
+                    gaps[result.gap] += 1
