@@ -7,7 +7,8 @@ their state.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from typing import Any
 
 from django.conf import settings
@@ -225,6 +226,9 @@ class Operation(models.Model):
     started = models.DateTimeField(null=True)
     finished = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True, db_index=True)
+
+    secret_result: Mapping[str, str] = MappingProxyType({})
+    """The part of the result that is not stored. Only the instance that ran the operation has it."""
 
     objects = OperationQuerySet.as_manager()
 

@@ -69,6 +69,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("backup", "Create, list, verify and schedule backups"),
         Subcommand("archive", "Manage continuous archiving for point-in-time restore"),
         Subcommand("restore", "Restore a backup, or a point in time from an archive"),
+        Subcommand("standby", "Replicate to a standby site, switch over or promote", needs_database=False),
         Subcommand("console_database", "Back up or restore the console's own database", needs_database=False),
     ),
     "Users and security": (

@@ -38,6 +38,7 @@ Capability = Literal[
     "drill",
     "kill_leader",  # Kills the leader process of one queue; its node keeps running.
     "shovel",
+    "standby",
     "control_traffic",  # Pauses queues, and has delivery rate limits, circuit breakers and message groups.
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.

@@ -184,10 +184,12 @@ def print_result(command: BaseCommand, operation: Operation, as_json: bool, **ex
     """Print the outcome of an operation. Raises ``CommandError`` if it failed or is partial."""
     if as_json:
         outcome = {"operation": operation.pk, "state": operation.state, "error": operation.error}
-        command.stdout.write(json.dumps({**outcome, **operation.result, **extra_json}))
+        command.stdout.write(
+            json.dumps({**outcome, **operation.result, **operation.secret_result, **extra_json})
+        )
     _raise_unless_done(operation)
     if not as_json:
-        command.stdout.write(operation.step)
+        command.stdout.write("\n".join((operation.step, *operation.secret_result.values())))
 
 
 def _raise_unless_done(operation: Operation) -> None:

@@ -51,12 +51,16 @@ def add_parameter_options(
             _add_option(parser, name, field, (flags or {}).get(name), (defaults or {}).get(name, SUPPRESS))
 
 
-def read_parameter_options(model: type[Parameters], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the parameters that were given, by field name. This reads or prompts for secrets."""
+def read_parameter_options(
+    model: type[Parameters], options: Mapping[str, Any], exclude: Collection[str] = ()
+) -> dict[str, Any]:
+    """Return the parameters that were given, by field name. This reads or prompts for secrets not in ``exclude``."""
     values = {
         name: options[DEST_PREFIX + name] for name in model.public_fields() if DEST_PREFIX + name in options
     }
-    return values | {name: _read_secret(name, options) for name in model.secret_fields()}
+    return values | {
+        name: _read_secret(name, options) for name in model.secret_fields() if name not in exclude
+    }
 
 
 def _add_option(

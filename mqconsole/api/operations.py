@@ -325,6 +325,7 @@ def _operation_detail(operation: Operation) -> OperationDetail:
         type=operation.kind,
         plan=_plan_detail(operation.plan),
         # "originals" holds message content, which needs its own permission check and audit event.
-        result={name: value for name, value in operation.result.items() if name != "originals"},
+        result={name: value for name, value in operation.result.items() if name != "originals"}
+        | dict(operation.secret_result),
         created_by=operation.created_by.get_username() if operation.created_by else None,
     )

@@ -12,6 +12,7 @@ from brokers.embedded.supervisor.forced_recovery import (
     recovery_reports,
     removal_reports,
     rotation_reports,
+    site_reports,
 )
 from mqconsole.audit import chain
 from mqconsole.audit.context import Actor
@@ -39,6 +40,8 @@ def _import_reports() -> None:
         _import_report(f"credentials.rotation-{report['state']}", report["credential"], report)
     for report in removal_reports(settings.MQ_HOME):
         _import_report(f"machines.removal-{report['state']}", ", ".join(report["nodes"]), report)
+    for report in site_reports(settings.MQ_HOME):
+        _import_report(f"standby.command-{report['state']}", report["operation"], report, **report["details"])
     for report in recovery_reports(settings.MQ_HOME):
         subject = ", ".join(report["lost"]) or "mqconsole cluster recover"
         _import_report(

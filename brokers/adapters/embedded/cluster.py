@@ -22,6 +22,7 @@ from brokers.adapters.embedded.messages import EmbeddedMessages
 from brokers.adapters.embedded.nodes import NO_LOCAL_NODES, EmbeddedNodes
 from brokers.adapters.embedded.processes import signal_node
 from brokers.adapters.embedded.retained import EmbeddedRetained
+from brokers.adapters.embedded.standby import EmbeddedStandby
 from brokers.adapters.embedded.tails import EmbeddedTail
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.embedded.topology import EmbeddedTopology
@@ -43,6 +44,7 @@ from brokers.adapters.interfaces.logs import Logs
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.retained import Retained
+from brokers.adapters.interfaces.standby import Standby
 from brokers.adapters.interfaces.tails import Tail, TailSource
 from brokers.adapters.interfaces.topology import Topology
 from brokers.adapters.interfaces.traffic_control import TrafficControl
@@ -189,6 +191,9 @@ class EmbeddedCluster(Cluster):
 
     def traffic_control(self) -> TrafficControl:
         return EmbeddedTrafficControl(self._call)
+
+    def standby(self) -> Standby:
+        return EmbeddedStandby(self._call)
 
     def messages(self) -> Messages:
         return EmbeddedMessages(self._call)

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from brokers.adapters.interfaces.nodes import Nodes
     from brokers.adapters.interfaces.retained import Retained
     from brokers.adapters.interfaces.shovels import Shovels
+    from brokers.adapters.interfaces.standby import Standby
     from brokers.adapters.interfaces.tails import Tail, TailSource
     from brokers.adapters.interfaces.topology import Topology
     from brokers.adapters.interfaces.traffic_control import TrafficControl
@@ -180,6 +181,9 @@ class Cluster(ABC):
 
     def traffic_control(self) -> TrafficControl:
         raise RequestRejected(self.unsupported_capabilities["control_traffic"])
+
+    def standby(self) -> Standby:
+        raise RequestRejected(_("this cluster type does not support a standby site"))
 
     def messages(self) -> Messages:
         raise RequestRejected(_("this cluster type does not support browsing messages"))

@@ -36,6 +36,7 @@ UNSUPPORTED_REASONS: Final[Mapping[Capability, str]] = {
         "A drill deliberately kills a queue's leader, which RabbitMQ's management API cannot do. Let the "
         "console run RabbitMQ's commands (Settings, Clusters)"
     ),
+    "standby": _("Only the embedded cluster can have a standby site."),
     "tail_queue": _(
         "RabbitMQ cannot show the messages that enter a queue without consuming them. Open an exchange that is "
         "bound to the queue, and use its live tail."

@@ -28,7 +28,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.embedded.engine.config import INVITATIONS, RECOVERIES, REMOVALS, ROTATIONS, ClusterConfig
+from brokers.embedded.engine.config import (
+    INVITATIONS,
+    RECOVERIES,
+    REMOVALS,
+    ROTATIONS,
+    SITE_OPERATIONS,
+    ClusterConfig,
+)
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.api import Survivor
 from brokers.embedded.engine.control.client import ControlClient
@@ -81,6 +88,11 @@ def rotation_reports(home: Path) -> list[dict[str, Any]]:
 def removal_reports(home: Path) -> list[dict[str, Any]]:
     """Return this machine's audit records of ``mqconsole cluster shrink``, with ``nodes`` and ``state``."""
     return _load_reports(home, REMOVALS)
+
+
+def site_reports(home: Path) -> list[dict[str, Any]]:
+    """Return this machine's audit records of ``mqconsole standby``, with ``operation``, ``state`` and ``details``."""
+    return _load_reports(home, SITE_OPERATIONS)
 
 
 def _load_reports(home: Path, kind: str) -> list[dict[str, Any]]:

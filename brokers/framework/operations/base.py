@@ -152,6 +152,8 @@ class OperationType(ABC, Generic[P]):
     """Format string for the target, with parameter names in braces."""
     success_message: ClassVar[str] = ""
     """Message shown on success, formatted with the result. Override ``summary`` for more complex messages."""
+    secret_result: ClassVar[str] = ""
+    """The key of a value in the result that only the requester receives, once. It is never stored."""
     confinement_note: ClassVar[str] = ""
     """A sentence for the plan of a user who may not operate the entire cluster. See ``confinement``."""
     can_be_partial: ClassVar[bool] = False

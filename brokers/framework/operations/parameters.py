@@ -103,6 +103,11 @@ Secret = Annotated[
     PlainSerializer(lambda secret: secret is not None, return_type=bool),
 ]
 """A value that exists only in memory. It is serialized as a boolean that indicates whether it was given."""
+LongSecret = Annotated[
+    Annotated[SecretStr, Length(16_384)] | None,
+    BeforeValidator(_wrap_secret),
+    PlainSerializer(lambda secret: secret is not None, return_type=bool),
+]
 
 
 class Parameters(BaseModel):

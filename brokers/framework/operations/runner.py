@@ -174,6 +174,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         _finish(operation)
         raise
     else:
+        if kind.secret_result:
+            operation.secret_result = {kind.secret_result: outcome.result.pop(kind.secret_result)}
         operation.state, operation.result, operation.progress = outcome.state, outcome.result, 100
         operation.step, operation.error = outcome.step, outcome.error
         if outcome.error:

@@ -244,6 +244,7 @@ def unsupported_response(
         "read_node_logs": (_("Log"), "nodes"),
         "tail_queue": (_("Live tail"), "queues"),
         "replay": (_("History and replay"), "queues"),
+        "standby": (_("Standby"), "standby"),
         "control_traffic": (_("Traffic control"), "queues"),
     }
     title, section = titles[capability]

@@ -12,8 +12,8 @@ from brokers.management.common import ClusterCommand, add_run_options, parameter
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
 
-FLAG_OVERRIDES: Final = {"reason": "--close-reason"}
-"""Command-line option names for operation parameters that would collide with this command's own options."""
+FLAG_OVERRIDES: Final = {"reason": "--close-reason", "addresses": "--address"}
+"""Command-line option names for operation parameters that collide with this command's own, or have no regular singular."""
 
 
 class Command(ClusterCommand):

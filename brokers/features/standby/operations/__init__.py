@@ -1,0 +1,1 @@
+"""The operations on a pair of sites."""

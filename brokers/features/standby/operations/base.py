@@ -1,0 +1,31 @@
+"""The base class of the operations on a pair of sites."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from brokers.adapters.interfaces.standby import OtherSite, SiteStatus
+from brokers.adapters.types import Capability
+from brokers.framework.operations.base import ADMINISTERS_CLUSTER, OperationType, PreconditionFailed
+from brokers.framework.operations.parameters import P
+from brokers.utils.translatable import gettext as _
+
+
+class SiteOperation(OperationType[P]):
+    """An operation on a pair of sites. It decides where all messages and credentials are, and who serves them."""
+
+    access = ADMINISTERS_CLUSTER
+    required_capability: ClassVar[Capability | None] = "standby"
+    irreversible = True
+    verify_timeout_s = 30.0
+
+
+def require_other_site(status: SiteStatus) -> OtherSite:
+    if status.other_site is None:
+        raise PreconditionFailed(_("This cluster has no standby. Invite one first."))
+    return status.other_site
+
+
+def require_primary(status: SiteStatus) -> None:
+    if status.role != "primary":
+        raise PreconditionFailed(_("This site is not the primary. Run this operation on the primary site."))

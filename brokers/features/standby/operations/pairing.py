@@ -1,0 +1,182 @@
+"""The operations that pair two sites, limit the lag between them, and separate them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, ClassVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import RequestRejected
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.standby import MIN_MAX_LAG_S
+from brokers.features.standby.operations.base import SiteOperation, require_other_site, require_primary
+from brokers.framework.operations.base import Plan, PreconditionFailed, Report, current_secret
+from brokers.framework.operations.parameters import Length, LongSecret, Name, Parameters
+from brokers.utils.formatting import duration
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, gettext_noop
+
+
+class MaxLagParameters(Parameters):
+    max_lag: Annotated[float, Field(ge=MIN_MAX_LAG_S, le=86_400)] | None = Field(
+        default=None,
+        title=gettext_noop("Max lag in seconds"),
+        description=gettext_noop("The primary stops serving if the standby is this many seconds behind."),
+    )
+
+
+class PairingParameters(MaxLagParameters):
+    addresses: Annotated[list[Name], Length(16)] = Field(
+        default=[],
+        title=gettext_noop("Addresses of this site"),
+        description=gettext_noop("The HOST:PORT at which the other site connects, if not that of the nodes."),
+    )
+
+
+class FollowParameters(PairingParameters):
+    invitation: LongSecret = Field(
+        default=None, title=gettext_noop("Invitation"), description="Invitation from the primary site."
+    )
+
+
+def _describe_max_lag(max_lag: float | None) -> str:
+    if max_lag is None:
+        return _("Without a lag limit, the primary keeps serving however far the standby is behind.")
+    return _(
+        "Once the standby has synced, the primary blocks publishers and deliveries whenever the standby is "
+        "more than %s behind, also if the standby is down."
+    ) % duration(max_lag)
+
+
+class InviteStandby(SiteOperation[PairingParameters]):
+    """Creates the one-time invitation with which another cluster becomes the standby."""
+
+    name: ClassVar[str] = "standby-invite"
+    title = gettext_lazy("Invite standby")
+    parameter_model = PairingParameters
+    secret_result = "invitation"
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: PairingParameters
+    ) -> Plan[PairingParameters]:
+        status = cluster.standby().status()
+        require_primary(status)
+        warnings = [_("Anyone who has the invitation can copy all messages and users. Send it securely.")]
+        if status.other_site is not None:
+            warnings.append(_("Its first use replaces the current standby, %s.") % status.other_site.name)
+        lines = (_("A one-time invitation is created and shown once."), _describe_max_lag(params.max_lag))
+        return Plan(lines, tuple(warnings), params=params)
+
+    def run(self, cluster: Cluster, params: PairingParameters, report: Report) -> dict[str, Any]:
+        return dict(cluster.standby().invite(params.max_lag, params.addresses))
+
+    def verify_result(
+        self, cluster: Cluster, params: PairingParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        if cluster.standby().status().role != "primary":
+            yield _("This site is no longer the primary, so the invitation cannot be used.")
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("Created an invitation, which can be used once within %s.") % duration(result["seconds"])
+
+
+class FollowPrimary(SiteOperation[FollowParameters]):
+    """Makes an empty cluster the standby of the site that created an invitation."""
+
+    name: ClassVar[str] = "standby-follow"
+    title = gettext_lazy("Follow primary")
+    parameter_model = FollowParameters
+    success_message = gettext_noop("This cluster is now the standby of %(primary)s.")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: FollowParameters) -> Plan[FollowParameters]:
+        if cluster.snapshot().application_queues:
+            raise PreconditionFailed(
+                _("This cluster has queues. Only an empty cluster can become a standby.")
+            )
+        lines = [
+            _("This cluster copies the primary's queues, follows their changes, and refuses AMQP clients.")
+        ]
+        if params.max_lag is not None:
+            lines.append(_describe_max_lag(params.max_lag))
+        warning = _(
+            "The primary's virtual hosts, users, permissions and policies replace those of this cluster."
+        )
+        return Plan(tuple(lines), (warning,), params=params)
+
+    def run(self, cluster: Cluster, params: FollowParameters, report: Report) -> dict[str, Any]:
+        if params.invitation is None:
+            raise RequestRejected(_("The request contains no invitation. Nothing was changed."))
+        standby = cluster.standby()
+        standby.follow(current_secret().strip(), params.max_lag, params.addresses)
+        return {"primary": require_other_site(standby.status()).name}
+
+    def verify_result(
+        self, cluster: Cluster, params: FollowParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        status = cluster.standby().status()
+        if status.role != "standby" or status.other_site is None or not status.other_site.is_connected:
+            yield _("This cluster is not connected to the primary as its standby.")
+
+
+class SetMaxLag(SiteOperation[MaxLagParameters]):
+    """Sets or removes the primary's lag limit."""
+
+    name: ClassVar[str] = "standby-max-lag"
+    title = gettext_lazy("Set lag limit")
+    parameter_model = MaxLagParameters
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: MaxLagParameters) -> Plan[MaxLagParameters]:
+        status = cluster.standby().status()
+        require_other_site(status)
+        require_primary(status)
+        warnings = []
+        if status.max_lag_s is not None and (params.max_lag is None or params.max_lag > status.max_lag_s):
+            warnings.append(
+                _(
+                    "A standby that is unreachable still assumes the previous limit. Make sure that it has not "
+                    "been promoted, or both sites will be active."
+                )
+            )
+        return Plan((_describe_max_lag(params.max_lag),), tuple(warnings), params=params)
+
+    def run(self, cluster: Cluster, params: MaxLagParameters, report: Report) -> dict[str, Any]:
+        cluster.standby().set_max_lag(params.max_lag)
+        return {"max_lag_s": params.max_lag}
+
+    def verify_result(
+        self, cluster: Cluster, params: MaxLagParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        if cluster.standby().status().max_lag_s != params.max_lag:
+            yield _("The cluster reports a different lag limit.")
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["max_lag_s"] is None:
+            return _("Removed the lag limit.")
+        return _("Set the lag limit to %s.") % duration(result["max_lag_s"])
+
+
+class DetachStandby(SiteOperation[Parameters]):
+    """Makes the primary forget the other site, and revokes that site's credential."""
+
+    name: ClassVar[str] = "standby-detach"
+    title = gettext_lazy("Detach standby")
+    parameter_model = Parameters
+    success_message = gettext_noop("Detached the standby. This cluster is no longer replicated.")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+        status = cluster.standby().status()
+        other = require_other_site(status)
+        require_primary(status)
+        line = _("The replication to %s ends, and its credential and the lag limit are removed.") % other.name
+        warning = _("The other site retains its messages. If it is promoted, nothing will fence this site.")
+        return Plan((line,), (warning,), {"other_site": other.name}, params)
+
+    def run(self, cluster: Cluster, params: Parameters, report: Report) -> dict[str, Any]:
+        cluster.standby().detach()
+        return {}
+
+    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
+        if cluster.standby().status().other_site is not None:
+            yield _("The cluster still has a standby.")

@@ -1,0 +1,239 @@
+"""The operations that change the active site: the planned switchover, and the forced promotion."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterator, Mapping
+from typing import Any, ClassVar, Final, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.errors import RequestRejected
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.standby import SiteStatus
+from brokers.features.standby.operations.base import SiteOperation, require_other_site
+from brokers.features.standby.status import describe_lag
+from brokers.framework.operations.base import BackgroundOperation, Job, Plan, PreconditionFailed, Step
+from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.utils.formatting import duration
+from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
+from brokers.utils.translatable import gettext as _
+
+POLL_INTERVAL_S: Final = 0.2
+SWITCHOVER_TIMEOUT_S: Final = 120.0
+STALE_ROLE_S: Final = 5.0
+"""Time after the start of a switchover in which a standby may still report the primary's earlier role."""
+MAX_LISTED_QUEUES: Final = 20
+SWITCHING_ROLES: Final = ("draining", "demoted")
+
+
+class EpochParameters(Parameters):
+    epoch: Internal[int] = Field(default=0, description="The epoch that the operation ends.")
+
+
+class PromoteParameters(EpochParameters):
+    force: bool = Field(
+        default=False,
+        title=gettext_noop("Promote even if the standby is not promotable"),
+        description="Promote even if the standby is not promotable, for example during its first sync.",
+    )
+    skip_wait: bool = Field(
+        default=False,
+        title=gettext_noop("Do not wait for the lag limit to stop the primary"),
+        description="Do not wait for the lag limit to stop the primary. Both sites can then be active.",
+    )
+
+
+E = TypeVar("E", bound=EpochParameters)
+
+
+class RoleChange(SiteOperation[E], BackgroundOperation[E]):
+    """An operation that the brokers complete on their own. Naming the epoch makes it safe to repeat."""
+
+    unit = ""
+    runs_on_cluster = True
+
+    def halt(self, cluster: Cluster, job: Job[E]) -> None:
+        raise RequestRejected(_("the console cannot stop a change of roles; check the status of both sites"))
+
+
+def _primary_role(status: SiteStatus) -> str | None:
+    """Return the role of the site that serves, or last served, the current epoch."""
+    return require_other_site(status).role if status.role == "standby" else status.role
+
+
+class Switchover(RoleChange[EpochParameters]):
+    """Reverses the roles of the primary and the standby without losing a message."""
+
+    name: ClassVar[str] = "standby-switchover"
+    title = gettext_lazy("Switch over")
+    parameter_model = EpochParameters
+    success_message = gettext_noop("Switched over. %(primary)s is now the primary, in epoch %(epoch)s.")
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: EpochParameters) -> Plan[EpochParameters]:
+        status = cluster.standby().status()
+        other = require_other_site(status)
+        if status.role in ("fenced", "promoting") or other.role in ("fenced", "promoting"):
+            raise PreconditionFailed(_("A site was promoted by force. The former primary must rejoin first."))
+        if _primary_role(status) not in SWITCHING_ROLES:  # Otherwise this run waits for that switchover.
+            if not other.is_connected:
+                raise PreconditionFailed(
+                    _(
+                        "%s is unreachable, and a switchover needs both sites. If the primary is lost, promote "
+                        "the standby."
+                    )
+                    % other.name
+                )
+            if not status.promotable:
+                raise PreconditionFailed(_not_promotable(status))
+        is_standby = status.role == "standby"
+        old, new = (other.name, status.name) if is_standby else (status.name, other.name)
+        lines = (
+            _("%s stops its deliveries, waits briefly for acks, and disconnects its clients.") % old,
+            _("%(new)s becomes the primary once it has every message, and %(old)s becomes its standby.")
+            % {"old": old, "new": new},
+        )
+        warnings = [_("Clients must be able to connect to %s.") % new]
+        if is_standby:  # Only the primary knows their number.
+            warnings.append(_("The primary's transient queues are not replicated. Their messages are lost."))
+        elif status.transient_queues:
+            warnings.append(
+                format_plural(
+                    "%(count)s transient queue is not replicated. Its messages are lost.",
+                    "%(count)s transient queues are not replicated. Their messages are lost.",
+                    status.transient_queues,
+                )
+            )
+        return Plan(lines, tuple(warnings), {"epoch": status.epoch}, params.replace(epoch=status.epoch))
+
+    def steps(self, cluster: Cluster, job: Job[EpochParameters]) -> Generator[Step, None, dict[str, Any]]:
+        standby, started_at = cluster.standby(), job.cursor.get("started_at")
+        if started_at is None:
+            standby.switch_over(job.params.epoch)
+            started_at = time.time()
+        while True:
+            yield Step({"started_at": started_at}, note=_("Waiting for the standby to take over"))
+            status, elapsed_s = standby.status(), time.time() - started_at
+            other = require_other_site(status)
+            if status.epoch > job.params.epoch:
+                primary = status.name if status.role == "primary" else other.name
+                return {"primary": primary, "epoch": status.epoch}
+            if (
+                _primary_role(status) == "primary"
+                and other.epoch == status.epoch
+                and elapsed_s > STALE_ROLE_S
+            ):
+                raise RequestRejected(_("the sites canceled the switchover, and the roles have not changed"))
+            if elapsed_s > SWITCHOVER_TIMEOUT_S:
+                raise RequestRejected(
+                    _(
+                        "the switchover has not finished; the sites finish or cancel it once they are in contact"
+                    )
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+    def verify_result(
+        self, cluster: Cluster, params: EpochParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        status = cluster.standby().status()
+        other = require_other_site(status)
+        if {status.role, other.role} != {"primary", "standby"} or other.epoch != status.epoch:
+            yield _("The epoch has ended, but the sites are not a primary and its standby. Check both sites.")
+        elif status.role == "primary" and not status.is_active:
+            yield _("This site does not serve clients.")
+
+
+class Promote(RoleChange[PromoteParameters]):
+    """Makes the standby the primary without the other site, which can lose the newest messages."""
+
+    name: ClassVar[str] = "standby-promote"
+    title = gettext_lazy("Promote standby")
+    parameter_model = PromoteParameters
+    success_message = gettext_noop(
+        "This site is now the primary, in epoch %(epoch)s. When the former primary is back, let it rejoin to "
+        "save its stranded messages."
+    )
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: PromoteParameters
+    ) -> Plan[PromoteParameters]:
+        status = cluster.standby().status()
+        if status.role not in ("standby", "promoting"):
+            raise PreconditionFailed(_("This site is not a standby. Run this operation on the standby site."))
+        if status.role == "standby" and not status.promotable and not params.force:
+            advice = _("To promote it anyway, use the force option.")
+            raise PreconditionFailed(
+                join_texts(" ", (_not_promotable(status), *_queues_behind(status), advice))
+            )
+        lines = [
+            _("%s becomes the primary without the other site, which is fenced at first contact.")
+            % status.name,
+            _(
+                "All messages are marked as redelivered. Recently acknowledged messages can be delivered again."
+            ),
+        ]
+        warnings = [*_possible_loss(status)]
+        wait_s = status.promotion_wait_s
+        if wait_s is None or (params.skip_wait and wait_s):
+            warnings.append(
+                _(
+                    "Two active sites are possible: if the former primary still runs and cannot reach this "
+                    "site, it keeps serving its clients. Stop it, or block its clients, if you can."
+                )
+            )
+        else:
+            lines.append(
+                _(
+                    "The promotion waits %s for the lag limit to stop the primary, so only one site can be active."
+                )
+                % duration(wait_s)
+            )
+        if require_other_site(status).is_connected:
+            warnings.append(_("The primary is reachable. A switchover would lose no messages."))
+        # The recovery point grows while the dialog is open, so it is not a part of the basis.
+        basis = {"epoch": status.epoch, "promotable": status.promotable, "is_limited": wait_s is not None}
+        return Plan(tuple(lines), tuple(warnings), basis, params.replace(epoch=status.epoch))
+
+    def steps(self, cluster: Cluster, job: Job[PromoteParameters]) -> Generator[Step, None, dict[str, Any]]:
+        standby, params = cluster.standby(), job.params
+        standby.promote(params.epoch, force=params.force, skip_wait=params.skip_wait)
+        while (status := standby.status()).role == "promoting":
+            wait = duration(round(status.promotion_wait_s or 0))
+            yield Step({}, note=_("Waiting for the lag limit to stop the primary: %s") % wait)
+            time.sleep(POLL_INTERVAL_S)
+        return {"epoch": status.epoch}
+
+    def verify_result(
+        self, cluster: Cluster, params: PromoteParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        status = cluster.standby().status()
+        if not status.is_active or status.epoch <= params.epoch:
+            yield _("This site does not serve clients.")
+
+
+def _not_promotable(status: SiteStatus) -> str:
+    return _("The standby is not promotable: %s.") % (status.progress.promotion_blocker or _("unknown"))
+
+
+def _possible_loss(status: SiteStatus) -> Iterator[str]:
+    if status.recovery_point_s is None:
+        yield _("The recovery point is unknown. Any message may be missing.")
+    else:
+        yield _("Messages that the primary confirmed in the last %s may be lost.") % duration(
+            status.recovery_point_s
+        )
+    if not status.promotable and status.progress.promotion_blocker:
+        yield _not_promotable(status)
+    yield from _queues_behind(status)
+
+
+def _queues_behind(status: SiteStatus) -> Iterator[str]:
+    if count := status.progress.behind_count:
+        names = [describe_lag(queue) for queue in status.progress.behind[:MAX_LISTED_QUEUES]]
+        yield format_plural(
+            "%(count)s queue is behind or incomplete: %(queues)s.",
+            "%(count)s queues are behind or incomplete: %(queues)s.",
+            count,
+            queues=join_texts(", ", names if len(names) == count else [*names, "…"]),
+        )

@@ -1,0 +1,34 @@
+"""Describes the state of a pair of sites, for plans, pages and commands."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Final
+
+from brokers.adapters.interfaces.standby import LaggingQueue, SiteStatus
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_noop
+
+LAG_REASONS: Final[Mapping[str, str]] = {
+    "copying": gettext_noop("copying"),
+    "catching-up": gettext_noop("catching up"),
+    "no-source-leader": gettext_noop("no leader on the primary"),
+    "no-leader": gettext_noop("no leader on the standby"),
+}
+
+
+def status_as_json(status: SiteStatus) -> dict[str, Any]:
+    """Return ``status`` with the fields of its ``progress`` at the top level."""
+    values = asdict(status)
+    progress = values.pop("progress")
+    return values | progress
+
+
+def describe_lag(queue: LaggingQueue) -> str:
+    """Return the name of a queue with the reason why it is behind."""
+    reason = _(LAG_REASONS[queue.reason])
+    if queue.reason == "copying":
+        reason += f" {queue.copied_messages:,}/{queue.total_messages:,}"
+    return queue_name(queue.vhost, queue.name) + " (" + reason + ")"

@@ -1,0 +1,229 @@
+"""``mqconsole standby``: pair two sites, show their state, switch over, and promote."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from argparse import ArgumentParser
+from typing import Any, Final
+
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError
+
+from brokers.adapters.errors import ClusterError
+from brokers.adapters.interfaces.standby import SiteStatus
+from brokers.embedded.engine.config import SITE_OPERATIONS, ClusterConfig
+from brokers.embedded.supervisor.forced_recovery import new_report
+from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
+from brokers.features.standby.operations.promotion import Promote, Switchover
+from brokers.features.standby.status import describe_lag, status_as_json
+from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, refuse_if, with_secret
+from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.operations.verification import Outcome, verify_outcome
+from brokers.management.common import DEFAULT_CLUSTER, add_run_options, format_plan
+from brokers.management.options import add_parameter_options, read_parameter_options
+from brokers.management.subcommands import Subcommands
+from brokers.models import Cluster, Operation
+from brokers.utils.formatting import duration
+
+POLL_INTERVAL_S: Final = 0.5
+PROGRESS_INTERVAL_S: Final = 2.0
+
+
+class Command(BaseCommand):
+    """Manage a standby site. These commands need only the broker, not the console or its database. On a
+    terminal, switchover, promote and detach ask for confirmation. Exits with status 1 on failure.
+    """
+
+    help = __doc__
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the subcommands. Each one is handled by the method ``handle_<name>``."""
+        subcommands = Subcommands(parser, _add_shared_options)
+
+        def add(name: str, summary: str, kind: OperationType[Any], *exclude: str) -> ArgumentParser:
+            subparser = subcommands.add(name, summary)
+            add_parameter_options(
+                subparser, kind.parameter_model, exclude=exclude, flags={"addresses": "--address"}
+            )
+            add_run_options(subparser)
+            return subparser
+
+        subcommands.add("status", "show the role of this site and the recovery point")
+        add("invite", "on the primary, print a one-time invitation for a standby", InviteStandby())
+        follow = add("follow", "make this empty cluster a standby", FollowPrimary(), "invitation")
+        follow.add_argument("invitation", help="the output of 'invite'; '-' reads it from standard input")
+        follow.add_argument("--no-wait", action="store_true", help="do not wait for the first sync")
+        add("switchover", "reverse the roles of the sites without losing a message", Switchover())
+        add("promote", "make this standby the primary without the other site", Promote())
+        max_lag = add("max-lag", "on the primary, set or remove the lag limit", SetMaxLag(), "max_lag")
+        max_lag.add_argument("seconds", type=seconds, help="the limit, or 'off'")
+        add("detach", "on the primary, end the replication to the standby", DetachStandby())
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        # The row is not loaded, because the database may not exist, or may be lost with the other site.
+        self.row = Cluster(slug=DEFAULT_CLUSTER, kind=Cluster.Kind.EMBEDDED)
+        self.cluster, self.options = self.row.adapter(), options
+        self._last_progress = ("", 0.0)
+        try:
+            getattr(self, f"handle_{options['action'].replace('-', '_')}")()
+        except (ValueError, ClusterError) as error:
+            raise CommandError(str(error)) from error
+
+    def handle_status(self) -> None:
+        status = self.cluster.standby().status()
+        self.stdout.write(
+            json.dumps(status_as_json(status)) if self.options["json"] else _format_status(status)
+        )
+
+    def handle_invite(self) -> None:
+        if (outcome := self.run_operation(InviteStandby())) is None or self.options["json"]:
+            self.print_outcome(outcome)
+            return
+        self.stderr.write(f"{outcome.step} On the standby, run: mqconsole standby follow INVITATION", str)
+        self.stdout.write(outcome.result["invitation"])
+
+    def handle_follow(self) -> None:
+        invitation = self.options["invitation"]
+        outcome = self.run_operation(
+            FollowPrimary(), invitation=sys.stdin.readline() if invitation == "-" else invitation
+        )
+        if outcome is not None and not self.options["no_wait"]:
+            self.wait_until_promotable()
+        self.print_outcome(outcome)
+
+    def handle_switchover(self) -> None:
+        self.print_outcome(self.run_operation(Switchover(), asks=True))
+
+    def handle_promote(self) -> None:
+        self.print_outcome(self.run_operation(Promote(), asks=True))
+
+    def handle_max_lag(self) -> None:
+        self.print_outcome(self.run_operation(SetMaxLag(), max_lag=self.options["seconds"]))
+
+    def handle_detach(self) -> None:
+        self.print_outcome(self.run_operation(DetachStandby(), asks=True))
+
+    def run_operation(
+        self, kind: OperationType[Any], *, asks: bool = False, **values: object
+    ) -> Outcome | None:
+        """Plan, run, verify and audit an operation. Return None after ``--dry-run``. Raises ``CommandError``.
+
+        With ``asks``, a user at a terminal must confirm the plan. ``values`` are parameters that are not options.
+        """
+        options = self.options
+        params = parse_parameters(
+            kind, read_parameter_options(kind.parameter_model, options, values) | values
+        )
+        plan = kind.plan(self.row, self.cluster, params)
+        refuse_if(plan.refusal)
+        if options["dry_run"]:
+            self.stdout.write(json.dumps(plan.as_json()) if options["json"] else format_plan(plan))
+            return None
+        self.stderr.write(format_plan(plan), str)
+        if asks and not options["yes"] and sys.stdin is not None and sys.stdin.isatty():
+            self.stderr.write("Continue? [y/N] ", str, ending="")
+            self.stderr.flush()
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                raise CommandError("Nothing was changed.")
+        self._audit(kind, "started", params=json.dumps(plan.params.as_json()), plan=format_plan(plan))
+        try:
+            with with_secret(params.reveal_secret()):
+                result = kind.run(self.cluster, plan.params, lambda percent, note: self.show_progress(note))
+        except ClusterError as error:
+            self._audit(kind, "failed", error=str(error))
+            raise
+        outcome = verify_outcome(kind, self.cluster, plan.params, result)
+        if outcome.state != Operation.State.DONE:
+            self._audit(kind, "failed", error=outcome.error or outcome.step)
+            raise CommandError(outcome.error or outcome.step)
+        self._audit(kind, "finished", result=outcome.step)
+        return outcome
+
+    def print_outcome(self, outcome: Outcome | None) -> None:
+        if outcome is not None:
+            result = {"state": outcome.state, **outcome.result}
+            self.stdout.write(json.dumps(result) if self.options["json"] else outcome.step)
+
+    def show_progress(self, note: str) -> None:
+        """Write ``note`` to standard error, unless it is a repetition or follows another one too soon."""
+        last_note, shown_at = self._last_progress
+        if note != last_note and time.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
+            self._last_progress = (note, time.monotonic())
+            self.stderr.write(note, str)
+
+    def wait_until_promotable(self) -> None:
+        """Show the progress of a sync until it is complete. Interrupting this does not stop the sync."""
+        while True:
+            try:
+                status = self.cluster.standby().status()
+            except RETRYABLE_ERRORS as error:
+                self.show_progress(f"Waiting: {error}")
+            else:
+                if status.role != "standby":
+                    raise CommandError(f"The sync did not finish, because this site is now {status.role}.")
+                if status.promotable:
+                    self.stderr.write("The sync is complete, and the standby is promotable.", str)
+                    return
+                progress = status.progress
+                done = f"Syncing: {progress.queues - progress.behind_count:,} of {progress.queues:,} queues"
+                details = (
+                    *map(describe_lag, progress.behind[:3]),
+                    progress.problem or progress.promotion_blocker,
+                )
+                self.show_progress("; ".join(filter(None, (done, *details))))
+            time.sleep(POLL_INTERVAL_S)
+
+    def _audit(self, kind: OperationType[Any], state: str, **details: str) -> None:
+        """Save a report, which the console imports into its audit log. A full disk must not prevent a promotion."""
+        config = ClusterConfig.load(settings.MQ_HOME)
+        details["reason"] = self.options["reason"]
+        report = new_report(config, operation=kind.name, state=state, details=details)
+        try:
+            config.save_report(SITE_OPERATIONS, report["at"], report)
+        except OSError as error:
+            self.stderr.write(f"Warning: the audit record could not be saved: {error}")
+
+
+def seconds(text: str) -> float | None:
+    return None if text == "off" else float(text)
+
+
+def _add_shared_options(parser: ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation on a terminal")
+
+
+def _format_status(status: SiteStatus) -> str:
+    other, progress = status.other_site, status.progress
+    rows = [
+        ("Site", status.name),
+        ("Role", status.role),
+        ("Epoch", str(status.epoch)),
+        ("Serves clients", "yes" if status.is_active else "no"),
+    ]
+    if other is None:
+        rows.append(("Other site", "none"))
+    else:
+        contact = "never" if other.last_contact_s is None else f"{duration(other.last_contact_s)} ago"
+        max_lag = "none" if status.max_lag_s is None else duration(status.max_lag_s)
+        rows += [
+            ("Other site", f"{other.name} ({other.role or 'role unknown'}) at {', '.join(other.addresses)}"),
+            ("Link", "connected" if other.is_connected else f"not connected, last contact: {contact}"),
+            ("Promotable", "yes" if status.promotable else f"no: {progress.promotion_blocker}".rstrip(": ")),
+            (
+                "Recovery point",
+                "unknown" if status.recovery_point_s is None else duration(status.recovery_point_s),
+            ),
+            (
+                "Lag limit",
+                max_lag + (" (not enforced yet)" if status.max_lag_s and not status.is_lag_enforced else ""),
+            ),
+            ("Queues behind", f"{progress.behind_count:,} of {progress.queues:,}"),
+            *(("", describe_lag(queue)) for queue in progress.behind),
+            ("Problem", progress.problem),
+            ("Rolled back", f"{status.rolled_back_queues:,} queues" if status.rolled_back_queues else ""),
+        ]
+    return "\n".join(f"{label:16}{value}" for label, value in rows if value)
