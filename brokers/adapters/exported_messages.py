@@ -9,7 +9,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from brokers.embedded.engine.control.message_codec import message_to_json, parse_payload, parse_properties, wire_headers_of
+from brokers.embedded.engine.control.message_codec import (
+    message_to_json,
+    parse_payload,
+    parse_properties,
+    wire_headers_of,
+)
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.protocol import ControlError, validate
 from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES

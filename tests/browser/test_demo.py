@@ -1,4 +1,4 @@
-"""Follow the README and the demo's six steps as a new user does: ``make demo``, then a browser."""
+"""Follow the README and the demo's steps as a new user does: ``make demo``, then a browser."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def vhost_names(stack: Stack) -> list[str]:
 
 def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
     page, steps = overview, overview.locator(".demo-steps > li")
-    assert "follow the six steps" in stack.run.output_path.read_text()
+    assert "follow the seven steps" in stack.run.output_path.read_text()
 
     page.get_by_role("link", name="Show consumers").click()
     expect(page.get_by_role("row", name="payments-worker-2")).to_contain_text("slow")
@@ -168,7 +168,7 @@ def test_stop_removes_everything_and_the_button_starts_it_again(stack: Stack, ov
 
     page.get_by_role("button", name="Start demo…").click()
     page.get_by_role("button", name="Start demo", exact=True).click()
-    expect(page.locator(".demo-steps > li")).to_have_count(6)
+    expect(page.locator(".demo-steps > li")).to_have_count(7)
     assert run_demo_command(stack, "stop").returncode == 0
     assert vhost_names(stack) == ["/"]
 

@@ -160,7 +160,7 @@ class _Stack:
                 amqp_note += ", as a user other than guest"
         api_url = http_api.url(self._config)
         api = f"  HTTP API   {api_url} (RabbitMQ's management API, for broker users)\n" if api_url else ""
-        demo = "  Demo       sign in and follow the six steps on the overview page\n"
+        demo = "  Demo       sign in and follow the seven steps on the overview page\n"
         return (
             f"\n{self.console.format_banner(http_api.console_url(self._config))}"
             f"  AMQP       {_amqp_url(self._config, first)}{amqp_note}\n"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
+from functools import partial
 from typing import Any, ClassVar, Final
 
 from django.db import IntegrityError, transaction
@@ -19,26 +20,39 @@ from brokers.adapters.types import Capability, DeliveryGate
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups import deletion
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
+from brokers.features.backups.operations.verify import PROGRESS_INTERVAL_S, throttle
 from brokers.features.backups.store import Store
 from brokers.features.demo import shop, traffic
+from brokers.features.standby.temporary_site import (
+    check_disk_space,
+    promote_and_publish,
+    temporary_site,
+    wait_until_promotable,
+)
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import (
     ADMINISTERS_CLUSTER,
     WRITES_CLUSTER,
+    BackgroundOperation,
+    Job,
     OperationType,
     Plan,
     PreconditionFailed,
     Report,
+    Step,
     refuse_if,
 )
 from brokers.framework.operations.parameters import ClusterParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
+from brokers.utils.formatting import duration
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
 
 TRAFFIC_TIMEOUT_S: Final = 60.0
 BREAKER_TIMEOUT_S: Final = 20.0
 POLL_INTERVAL_S: Final = 0.2
+STANDBY_DURATION_S: Final = 20
+"""Time for which the demo's standby follows, so that the user can look at the Standby page."""
 
 
 class DemoOperation(OperationType[ClusterParameters]):
@@ -212,6 +226,98 @@ class DeployBadRelease(OperationType[ClusterParameters]):
     ) -> Iterable[str]:
         if _shipping_gate(cluster).breaker_trips <= result["earlier_trips"]:
             yield _("The circuit breaker did not open. Check that the demo's queues are delivering messages.")
+
+
+class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
+    """Adds a temporary standby to the demo's cluster, cuts it off from its primary, and promotes it.
+
+    The primary keeps running, because the console depends on it and it may serve other clients. Revoking the
+    standby's credential has the same effect on the standby, and keeps the promotion from fencing the primary.
+    """
+
+    name: ClassVar[str] = "demo-standby"
+    title = gettext_lazy("Lose the primary")
+    unit: ClassVar[str] = ""
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: ClusterParameters
+    ) -> Plan[ClusterParameters]:
+        _demo_of(row.slug)
+        _check_has_no_standby(cluster)
+        check_disk_space(cluster)
+        lines = (
+            _(
+                "A temporary cluster on this machine becomes the standby, and copies all virtual hosts. It "
+                "follows for %(seconds)d s, which you can watch on the Standby page."
+            )
+            % {"seconds": STANDBY_DURATION_S},
+            _(
+                "The standby is then cut off from its primary and promoted. A second set of the shop's clients "
+                "connects to it. Finally, the temporary cluster is removed."
+            ),
+            _("This cluster is not stopped or fenced, and keeps serving its clients."),
+        )
+        return Plan(lines, params=params.replace(cluster=row.slug))
+
+    def steps(self, cluster: Cluster, job: Job[ClusterParameters]) -> Generator[Step, None, dict[str, Any]]:
+        _check_has_no_standby(cluster)
+        with temporary_site() as scratch:
+            site, cursor = scratch.cluster, {"address": scratch.address}
+            step = partial(Step, cursor, total=4, is_uninterruptible=True)
+            for _poll in throttle(PROGRESS_INTERVAL_S, scratch.wait_until_ready()):
+                yield step(0, note=_("starting a temporary cluster"))
+            yield step(1, note=_("inviting the standby"))
+            try:
+                site.standby().follow(cluster.standby().invite()["invitation"], addresses=[scratch.address])
+                for note in wait_until_promotable(site):
+                    yield step(1, note=note)
+                for remaining_s in range(STANDBY_DURATION_S, 0, -1):
+                    yield step(2, note=_("the standby follows, and loses its primary in %d s") % remaining_s)
+                    time.sleep(1)
+            finally:
+                self.rollback(cluster, cursor)
+            recovery_point_s = site.standby().status().recovery_point_s
+            promotion_s = promote_and_publish(site, (shop.VHOST, shop.DEAD_SHIPMENTS))
+            yield step(3, note=_("Waiting for the demo's clients"))
+            with shop.running(partial(traffic.connect, site)):
+                wait_for_traffic(site)
+            backlog = site.recount(site.queue(shop.VHOST, shop.PAYMENTS)).messages
+        return {
+            "recovery_point_s": recovery_point_s,
+            "promotion_s": round(promotion_s, 3),
+            "backlog": backlog,
+        }
+
+    def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
+        """Detach the temporary standby, but never one that the user has added since."""
+        other_site = cluster.standby().status().other_site
+        if other_site is not None and cursor.get("address") in other_site.addresses:
+            cluster.standby().detach()
+
+    def verify_result(
+        self, cluster: Cluster, params: ClusterParameters, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        status = cluster.standby().status()
+        if not status.is_active or status.other_site is not None:
+            yield _("This cluster still has a standby, or does not serve clients.")
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _(
+            "The standby confirmed a message %(promotion)s after its promotion, and the shop continued there "
+            "with %(backlog)s waiting payments. It may have missed the last %(loss)s."
+        ) % {
+            "promotion": duration(result["promotion_s"]),
+            "backlog": result["backlog"],
+            "loss": duration(result["recovery_point_s"]),
+        }
+
+
+def _check_has_no_standby(cluster: Cluster) -> None:
+    status = cluster.standby().status()
+    if status.role != "primary" or status.other_site is not None:
+        raise PreconditionFailed(
+            _("This cluster already belongs to a pair of sites. Rehearse on its standby.")
+        )
 
 
 def _shipping_gate(cluster: Cluster) -> DeliveryGate:

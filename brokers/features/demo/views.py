@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.demo import shop
-from brokers.features.demo.operations import DeployBadRelease, StartDemo, StopDemo
+from brokers.features.demo.operations import DeployBadRelease, LosePrimary, StartDemo, StopDemo
 from brokers.features.drills.operations import Drill
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Cluster, Demo, Operation
@@ -40,6 +40,12 @@ class DeployBadReleaseView(OperationView):
         return super().back_url()
 
 
+class LosePrimaryView(OperationView):
+    kind = LosePrimary()
+    title = gettext_lazy("Lose the primary")
+    parent = ("overview",)
+
+
 @dataclass(frozen=True, slots=True)
 class DemoGuide:
     """The user's progress through the demo guide: the latest operation of each step, or None if it has not run."""
@@ -51,6 +57,7 @@ class DemoGuide:
     drill: Operation | None
     restore: Operation | None
     bad_release: Operation | None
+    standby: Operation | None
     order: int = shop.FEATURED_ORDER
     vhost: str = shop.VHOST
 
@@ -68,4 +75,5 @@ def demo_guide(cluster: Cluster) -> DemoGuide | None:
         drill=completed.filter(kind=Drill.name, params__vhost=shop.VHOST).first(),
         restore=completed.filter(kind=Restore.name, params__backup=demo.backup_name).first(),
         bad_release=completed.filter(kind=DeployBadRelease.name).first(),
+        standby=completed.filter(kind=LosePrimary.name).first(),
     )

@@ -65,7 +65,7 @@ class Command(ClusterCommand):
         else:
             run_and_report(self, runner.plan_and_confirm(StartDemo(), cluster, {}), options["json"])
         if not options["json"]:
-            self.stdout.write("Open the console's overview page and follow the six suggested steps.")
+            self.stdout.write("Open the console's overview page and follow the seven suggested steps.")
 
     def _stop(self, cluster: Cluster, options: dict[str, Any]) -> None:
         kind = StopDemo()

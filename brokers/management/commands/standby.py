@@ -1,4 +1,4 @@
-"""``mqconsole standby``: pair two sites, show their state, switch over, and promote."""
+"""``mqconsole standby``: pair two sites, show their state, switch over, promote, rejoin and rehearse."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import json
 import sys
 import time
 from argparse import ArgumentParser
+from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings
+from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
+from django.db import connection
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.standby import SiteStatus
@@ -17,11 +20,20 @@ from brokers.embedded.engine.config import SITE_OPERATIONS, ClusterConfig
 from brokers.embedded.supervisor.forced_recovery import new_report
 from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
 from brokers.features.standby.operations.promotion import Promote, Switchover
+from brokers.features.standby.operations.rehearse import Rehearse
+from brokers.features.standby.operations.rejoin import Rejoin, may_be_fenced_soon
 from brokers.features.standby.status import describe_lag, status_as_json
-from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, refuse_if, with_secret
-from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, Plan, refuse_if, with_secret
+from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.verification import Outcome, verify_outcome
-from brokers.management.common import DEFAULT_CLUSTER, add_run_options, format_plan
+from brokers.management.common import (
+    DEFAULT_CLUSTER,
+    add_run_options,
+    format_plan,
+    parameters_from_options,
+    run_and_report,
+)
 from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
@@ -29,11 +41,13 @@ from brokers.utils.formatting import duration
 
 POLL_INTERVAL_S: Final = 0.5
 PROGRESS_INTERVAL_S: Final = 2.0
+CONTACT_TIMEOUT_S: Final = 15.0
+"""Time for which ``rejoin`` waits for a restarted primary to learn that the other site was promoted."""
 
 
 class Command(BaseCommand):
-    """Manage a standby site. These commands need only the broker, not the console or its database. On a
-    terminal, switchover, promote and detach ask for confirmation. Exits with status 1 on failure.
+    """Manage a standby site. These commands need only the broker, not the console. On a terminal,
+    switchover, promote, rejoin and detach ask for confirmation. Exits with status 1 on failure.
     """
 
     help = __doc__
@@ -58,6 +72,8 @@ class Command(BaseCommand):
         follow.add_argument("--no-wait", action="store_true", help="do not wait for the first sync")
         add("switchover", "reverse the roles of the sites without losing a message", Switchover())
         add("promote", "make this standby the primary without the other site", Promote())
+        add("rejoin", "make this former primary the standby, and save its stranded messages", Rejoin())
+        add("rehearse", "promote and verify a temporary copy of this standby", Rehearse())
         max_lag = add("max-lag", "on the primary, set or remove the lag limit", SetMaxLag(), "max_lag")
         max_lag.add_argument("seconds", type=seconds, help="the limit, or 'off'")
         add("detach", "on the primary, end the replication to the standby", DetachStandby())
@@ -100,6 +116,24 @@ class Command(BaseCommand):
     def handle_promote(self) -> None:
         self.print_outcome(self.run_operation(Promote(), asks=True))
 
+    def handle_rejoin(self) -> None:
+        deadline = time.monotonic() + CONTACT_TIMEOUT_S
+        while may_be_fenced_soon(self.cluster.standby().status()) and time.monotonic() < deadline:
+            self.show_progress("Waiting for contact with the other site")
+            time.sleep(POLL_INTERVAL_S)
+        operation = self.run_stored_operation(Rejoin(), asks=True)
+        if operation is None or self.options["json"]:
+            return
+        if name := operation.result["backup"]:
+            self.stdout.write(f"To list or search these messages: mqconsole backup search {name} [QUERY]")
+            self.stdout.write(
+                f"To redrive them, on the active site: mqconsole restore {name} --no-definitions"
+            )
+        self.stdout.write("To switch back once this site is promotable: mqconsole standby switchover")
+
+    def handle_rehearse(self) -> None:
+        self.run_stored_operation(Rehearse())
+
     def handle_max_lag(self) -> None:
         self.print_outcome(self.run_operation(SetMaxLag(), max_lag=self.options["seconds"]))
 
@@ -113,21 +147,11 @@ class Command(BaseCommand):
 
         With ``asks``, a user at a terminal must confirm the plan. ``values`` are parameters that are not options.
         """
-        options = self.options
         params = parse_parameters(
-            kind, read_parameter_options(kind.parameter_model, options, values) | values
+            kind, read_parameter_options(kind.parameter_model, self.options, values) | values
         )
-        plan = kind.plan(self.row, self.cluster, params)
-        refuse_if(plan.refusal)
-        if options["dry_run"]:
-            self.stdout.write(json.dumps(plan.as_json()) if options["json"] else format_plan(plan))
+        if (plan := self.review_plan(kind, params, asks=asks)) is None:
             return None
-        self.stderr.write(format_plan(plan), str)
-        if asks and not options["yes"] and sys.stdin is not None and sys.stdin.isatty():
-            self.stderr.write("Continue? [y/N] ", str, ending="")
-            self.stderr.flush()
-            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-                raise CommandError("Nothing was changed.")
         self._audit(kind, "started", params=json.dumps(plan.params.as_json()), plan=format_plan(plan))
         try:
             with with_secret(params.reveal_secret()):
@@ -141,6 +165,45 @@ class Command(BaseCommand):
             raise CommandError(outcome.error or outcome.step)
         self._audit(kind, "finished", result=outcome.step)
         return outcome
+
+    def run_stored_operation(self, kind: OperationType[Any], *, asks: bool = False) -> Operation | None:
+        """Run or resume an operation that the console's database records, and print its result.
+
+        The database is created if only the broker has ever run here. Return None after ``--dry-run``.
+        """
+        if connection.vendor == "sqlite" and not Path(connection.settings_dict["NAME"]).exists():
+            self.stderr.write("Creating the console's database, which records this operation.", str)
+            call_command("migrate", verbosity=0)
+        self.row = Cluster.objects.get(slug=DEFAULT_CLUSTER)
+        operation = self.row.operations.filter(kind=kind.name, state__in=Operation.OPEN_STATES).first()
+        if operation is None or self.options["dry_run"]:
+            if (
+                plan := self.review_plan(kind, parameters_from_options(kind, self.options), asks=asks)
+            ) is None:
+                return None
+            operation = runner.confirm(kind, self.row, plan, reason=self.options["reason"])
+        else:
+            self.stderr.write(f"Resuming operation {operation.pk}.", str)
+            if operation.state == Operation.State.PAUSED:
+                worker.resume(operation)
+        run_and_report(self, operation, self.options["json"])
+        return operation
+
+    def review_plan(self, kind: OperationType[P], params: P, *, asks: bool) -> Plan[P] | None:
+        """Print the plan, and return it unless this is a dry run. Raises if it is refused or declined."""
+        options = self.options
+        plan = kind.plan(self.row, self.cluster, params)
+        refuse_if(plan.refusal)
+        if options["dry_run"]:
+            self.stdout.write(json.dumps(plan.as_json()) if options["json"] else format_plan(plan))
+            return None
+        self.stderr.write(format_plan(plan), str)
+        if asks and not options["yes"] and sys.stdin is not None and sys.stdin.isatty():
+            self.stderr.write("Continue? [y/N] ", str, ending="")
+            self.stderr.flush()
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                raise CommandError("Nothing was changed.")
+        return plan
 
     def print_outcome(self, outcome: Outcome | None) -> None:
         if outcome is not None:

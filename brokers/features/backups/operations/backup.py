@@ -197,7 +197,9 @@ class BackUp(BackgroundOperation[BackUpParameters]):
         first_positions: dict[Any, int] = dict(
             zip(map(tuple, job.params.queues or ()), job.params.first_positions, strict=False)
         )
-        for done, note in BackupWriter(cluster, backup, keys, Store(), first_positions).steps(job.params.queues):
+        for done, note in BackupWriter(cluster, backup, keys, Store(), first_positions).steps(
+            job.params.queues
+        ):
             if total is None:
                 backup_scope = BackupScope(job.params.queues)
                 included = list_sources(cluster.snapshot().queues, cluster.content(), backup_scope)

@@ -1,0 +1,186 @@
+"""The operation that makes a former primary the standby, after saving the messages that only it has."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any, ClassVar
+
+from django.utils import timezone
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import DELAYED, SourceKey
+from brokers.adapters.interfaces.standby import SiteStatus, StrandedQueue
+from brokers.features.backups.integrity import store_mismatch
+from brokers.features.backups.keys import Keys
+from brokers.features.backups.manifest import read_manifest
+from brokers.features.backups.operations.backup import BackUp, BackUpParameters
+from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
+from brokers.features.backups.store import Store
+from brokers.features.standby.operations.base import SiteOperation
+from brokers.framework.operations.base import (
+    BackgroundOperation,
+    Job,
+    Plan,
+    PreconditionFailed,
+    Step,
+    refuse_if,
+)
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.parameters import Internal, JsonObject, TransferParameters
+from brokers.framework.operations.risks import Risk
+from brokers.utils import plurals
+from brokers.utils.generators import map_yields
+from brokers.utils.naming import queue_name
+from brokers.utils.translatable import gettext as _
+from brokers.utils.translatable import gettext_lazy, join_texts
+
+
+class RejoinParameters(TransferParameters):
+    epoch: Internal[int] = Field(default=0, description="Epoch of the former primary.")
+    stranded: Internal[list[JsonObject]] = Field(default=[], description="Queues with stranded messages.")
+    backup: Internal[str] = Field(default="", description="Name of the backup of the stranded messages.")
+
+    @property
+    def first_positions(self) -> dict[SourceKey, int]:
+        return {_key_of(StrandedQueue(**row)): row["first"] for row in self.stranded}
+
+
+class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParameters]):
+    """Makes a former primary the standby, after saving its stranded messages as a verified backup."""
+
+    name: ClassVar[str] = "standby-rejoin"
+    title = gettext_lazy("Rejoin as standby")
+    parameter_model = RejoinParameters
+    unit: ClassVar[str] = ""
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: RejoinParameters) -> Plan[RejoinParameters]:
+        status = cluster.standby().status()
+        refuse_if(_refusal(status))
+        stranded = cluster.standby().stranded()
+        params = params.replace(epoch=status.epoch, stranded=[asdict(queue) for queue in stranded])
+        basis = {"epoch": status.epoch, "messages": sum(queue.messages for queue in stranded)}
+        becomes_standby = _(
+            "This site becomes the standby. Its queues and definitions are replaced with those of the active site."
+        )
+        if not stranded:
+            return Plan((_("No messages are stranded on this site."), becomes_standby), (), basis, params)
+        store = Store()
+        name = f"{row.slug}-stranded-{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        counts = [f"{queue_name(queue.vhost, queue.name)}: {queue.messages:,}" for queue in stranded]
+        lines = (
+            _("The active site never received %(messages)s (%(queues)s).")
+            % {"messages": plurals.messages(basis["messages"]), "queues": format_names(counts, 20)},
+            _(
+                "These messages and this site's definitions are first saved as a backup in %s, which is "
+                "verified and is never deleted automatically."
+            )
+            % store.url,
+            becomes_standby,
+        )
+        key_warning = _(
+            "MQ_BACKUP_KEY is not set, so the other site cannot read the backup. You can restore it on this site "
+            "after a switchover."
+        )
+        warnings = () if Keys.load().encrypting else (key_warning,)
+        risks = (Risk("loss", mismatch),) if (mismatch := store_mismatch(store)) else ()
+        return Plan(lines, warnings, basis, params.replace(backup=name), risks=risks)
+
+    def steps(self, cluster: Cluster, job: Job[RejoinParameters]) -> Generator[Step, None, dict[str, Any]]:
+        params, standby, cursor = job.params, cluster.standby(), dict(job.cursor)
+        if params.backup and "messages" not in cursor:
+            cursor["messages"] = yield from _save_stranded(cluster, job)
+            yield Step(dict(cursor), note=_("saved the stranded messages"))
+        if params.backup and "backup" not in cursor:
+            verification = VerifyBackup().steps(cluster, Job(job.pk, VerifyParameters(backup=params.backup)))
+            yield from map_yields(verification, lambda step: replace(step, cursor=cursor))
+            cursor["backup"] = params.backup
+            yield Step(dict(cursor), note=_("verified the backup"))
+        status = standby.status()
+        # An earlier attempt may have been interrupted after the site had rejoined.
+        if status.role == "fenced" or not cursor.get("is_checked"):
+            refuse_if(_refusal(status))
+            _check_all_saved(params, status, standby.stranded())
+            yield Step({**cursor, "is_checked": True}, note=_("rejoining"))
+            standby.rejoin(cursor.get("messages", 0))
+        return self.partial_result(cursor)
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the name of the verified backup, or None if there is none, and the number of its messages."""
+        return {"backup": cursor.get("backup"), "messages": cursor.get("messages", 0)}
+
+    def verify_result(
+        self, cluster: Cluster, params: RejoinParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
+        if (role := cluster.standby().status().role) != "standby":
+            yield _("This site has the role %s instead of standby.") % role
+        if params.backup:
+            yield from VerifyBackup().verify_result(cluster, VerifyParameters(backup=params.backup), result)
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["backup"] is None:
+            return _("This site is the standby. No messages were stranded.")
+        return _(
+            "This site is the standby. The backup %(name)s holds %(messages)s that only this site had."
+        ) % {
+            "name": result["backup"],
+            "messages": plurals.messages(result["messages"]),
+        }
+
+
+def may_be_fenced_soon(status: SiteStatus) -> bool:
+    """Return whether a primary has no contact with the other site, which may therefore have been promoted."""
+    return status.role == "primary" and status.other_site is not None and not status.other_site.is_connected
+
+
+def _refusal(status: SiteStatus) -> str:
+    if status.other_site is not None and may_be_fenced_soon(status):
+        return _(
+            "This site still acts as the primary, because it has no contact with the other site (%s). Restore "
+            "the connection between the sites. If the other site was promoted, this one then stops serving and "
+            "can rejoin."
+        ) % ", ".join(status.other_site.addresses)
+    if status.role != "fenced":
+        return _(
+            "Only a former primary can rejoin, after the promotion of its standby. This site is: %s."
+        ) % (status.role)
+    return ""
+
+
+def _key_of(queue: StrandedQueue) -> SourceKey:
+    return (queue.vhost, queue.name, DELAYED) if queue.kind == "delayed" else (queue.vhost, queue.name)
+
+
+def _save_stranded(cluster: Cluster, job: Job[RejoinParameters]) -> Generator[Step, None, int]:
+    """Write or resume the backup, and return the number of its messages. Raises unless it is complete."""
+    positions = job.params.first_positions
+    params = BackUpParameters.load(
+        {
+            "name": job.params.backup,
+            "queues": [*map(list, positions)],
+            "first_positions": [*positions.values()],
+        }
+    )
+    result = yield from BackUp().steps(cluster, Job(job.pk, params))
+    refuse_if(join_texts(" ", BackUp().verify_result(cluster, params, result)))
+    return int(result["messages"])
+
+
+def _check_all_saved(params: RejoinParameters, status: SiteStatus, stranded: Sequence[StrandedQueue]) -> None:
+    """Raise ``PreconditionFailed`` unless the stored backup holds every message that rejoining would discard."""
+    queues = read_manifest(Store(), params.backup, Keys.load()).queues if params.backup else ()
+    saved, positions = {queue.key: queue.messages for queue in queues}, params.first_positions
+    for queue in stranded:
+        key = _key_of(queue)
+        if (
+            status.epoch != params.epoch
+            or positions.get(key) != queue.first
+            or saved.get(key, 0) < queue.messages
+        ):
+            raise PreconditionFailed(
+                _("The backup lacks stranded messages of %s. Nothing was discarded. Start the rejoin again.")
+                % queue_name(queue.vhost, queue.name)
+            )
