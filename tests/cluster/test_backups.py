@@ -6,11 +6,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pika
 import pytest
+from django.core.management import call_command
 
 from brokers.adapters.embedded.scratch import scratch_cluster
 from brokers.embedded.supervisor.child import PROJECT_ROOT
@@ -206,6 +208,20 @@ def test_verification_passes_for_intact_backup_and_fails_for_corrupt_one(
     operation.refresh_from_db()
     assert operation.state == Operation.State.FAILED
     assert [q["name"] for q in cluster.snapshot()["queues"]] == ["orders"]  # Nothing was restored.
+
+
+def test_matches_of_a_search_in_a_backup_can_be_imported(cluster: Cluster, row: Row, tmp_path: Path) -> None:
+    fill(cluster, "orders", range(40))
+    fill(cluster, "mail", range(40))
+    name, listing, matches = back_up(row).name, StringIO(), tmp_path / "matches.jsonl"
+    call_command("backup", "search", name, "n=37", stdout=listing)
+    assert [line.split("  ")[2] for line in listing.getvalue().splitlines()] == ["'mail'", "'orders'"]
+    with matches.open("w") as file:
+        call_command("backup", "search", name, "n=37", "--queue", "/", "orders", "--json", stdout=file)
+    fill(cluster, "matches", range(0))
+    call_command("import", "matches", matches)
+    [(properties, body)] = drain(cluster, "matches")
+    assert (properties.message_id, properties.headers["n"], body) == ("37", 37, b"37:" + b"x" * 1000)
 
 
 def test_message_larger_than_a_control_api_line_is_restored(cluster: Cluster, row: Row) -> None:

@@ -118,6 +118,18 @@ def test_stop_cleans_up_after_a_killed_start(adapter: Adapter) -> None:
 
 
 @pytest.mark.usefixtures("started")
+def test_the_shop_continues_on_a_promoted_standby_and_the_cluster_stays_active(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo_operations, "STANDBY_DURATION_S", 1)
+    call_command("operate", "demo-standby")
+    assert Operation.objects.get(kind="demo-standby").result["promotion_s"] > 0
+    status = adapter.standby().status()
+    assert (status.is_active, status.other_site) == (True, None)
+    assert adapter.queue(shop.VHOST, shop.PAYMENTS).consumers
+
+
+@pytest.mark.usefixtures("started")
 def test_the_demos_backup_does_not_count_as_a_backup_of_the_cluster() -> None:
     assert Backup.objects.get().completed is not None
     metrics = backups.backup_metrics(ClusterRow.objects.get(slug="local"), time.time())

@@ -236,7 +236,7 @@ def test_a_rehearsal_reports_a_copy_that_differs_and_needs_disk_space(
 
     def promote_and_lose_messages(copy: EmbeddedCluster, queue: tuple[str, str]) -> float:
         seconds = temporary_site.promote_and_publish(copy, queue)
-        copy.topology().purge_queue(*queue)
+        copy.topology().purge(queue)
         return seconds
 
     monkeypatch.setattr(rehearse, "promote_and_publish", promote_and_lose_messages)
