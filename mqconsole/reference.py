@@ -21,7 +21,7 @@ from msgspec.json import schema_components
 from brokers.embedded.engine.control.api import COMMANDS, OTHER_CALL, Command
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.engine.rabbitmq_conf.unsupported import UNSUPPORTED
-from brokers.embedded.http_api.prometheus import nodes
+from brokers.embedded.http_api.prometheus import nodes, site
 from brokers.embedded.http_api.prometheus.exposition import (
     CONSOLE_PREFIX,
     DETAILED_PREFIX,
@@ -234,6 +234,7 @@ def generate_prometheus_metrics() -> Iterator[str]:
     yield from _metric_section(
         "Clusters", (CONSOLE_PREFIX, {"": (*clusters.AVAILABILITY_METRICS, *clusters.CLUSTER_METRICS)})
     )
+    yield from _metric_section("Standby site", (CONSOLE_PREFIX, {"": (site.ROLE_METRICS[0], *site.SITE_METRICS)}))
     yield from _metric_section(
         "Nodes",
         (RABBITMQ_PREFIX, nodes.NODE_FAMILIES),

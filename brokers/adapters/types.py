@@ -12,6 +12,7 @@ from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGa
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
 from brokers.embedded.engine.control.rows import Node as Node
 from brokers.embedded.engine.control.rows import Replica as Replica
+from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
 
 Capability = Literal[
@@ -166,6 +167,7 @@ class ClusterUpdate:
     """
     cluster_name: str | None = None
     answered_by: str | None = None
+    site_role: SiteRole = "primary"
     lost: str | None = None
     health: Health | None = None
     """The health check results. Only updates from ``Cluster.watch`` include them."""

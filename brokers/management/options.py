@@ -54,7 +54,7 @@ def add_parameter_options(
 def read_parameter_options(
     model: type[Parameters], options: Mapping[str, Any], exclude: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Return the parameters that were given, by field name. This reads or prompts for secrets not in ``exclude``."""
+    """Return the parameters that were given, by field name. This reads the secrets not in ``exclude``."""
     values = {
         name: options[DEST_PREFIX + name] for name in model.public_fields() if DEST_PREFIX + name in options
     }

@@ -13,13 +13,15 @@ from django.urls import reverse
 from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
 
-from brokers.adapters.types import Queue
+from brokers.adapters.types import Queue, SiteRole
 from brokers.features.moves.shovels import move_unsupported_reason
 from brokers.framework.live.colors import metric_color
+from brokers.framework.live.state import State
+from brokers.framework.live.watcher import get_state
 from brokers.framework.ui import client_snippets, navigation
 from brokers.framework.ui.base import can_open
 from brokers.framework.ui.labels import as_sentence
-from brokers.models import SavedView
+from brokers.models import Cluster, SavedView
 from brokers.utils import naming
 from brokers.utils.authorization import Access, Resource
 from brokers.utils.installation import is_container
@@ -204,6 +206,14 @@ def component(
     )
     with context.push(**values, slot=content):
         return component_template.render(context)
+
+
+@register.simple_tag(takes_context=True)
+def site_role(context: template.Context, cluster: Cluster) -> SiteRole:
+    """Return the role of ``cluster`` in a pair of sites. Pages that are not live have no ``state``."""
+    if isinstance(state := context.get("state"), State):
+        return state.site_role
+    return get_state(cluster).site_role if cluster.kind == Cluster.Kind.EMBEDDED else "primary"
 
 
 @register.simple_tag(takes_context=True)

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as lazy
 
 from brokers.adapters.types import Queue
 from brokers.framework.live.state import Totals
-from brokers.framework.ui.labels import STATUS_STYLES, StatusStyle
+from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
 from brokers.framework.ui.message_display import decode_table_value
 from brokers.utils import naming
 from brokers.utils.formatting import (
@@ -158,6 +158,12 @@ def status(state: str, label: str = "") -> SafeString:
     """Render a state as a badge with a symbol, label and color, so that color is never the only cue."""
     style = STATUS_STYLES.get(state, StatusStyle("plain", "○", state))
     return status_badge(style.tone, style.symbol, label or style.label)
+
+
+@register.filter
+def site_status(role: str | None) -> SafeString:
+    """Render the role of a site as a badge."""
+    return status_badge(*SITE_ROLE_STYLES.get(role or "", STATUS_STYLES["unknown"]))
 
 
 def status_badge(tone: str, symbol: str, label: object) -> SafeString:

@@ -123,6 +123,7 @@ groups:
           ) > 0.02
           and on (cluster, vhost, queue) mqconsole_queue_wait_seconds > 120
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 4m
         keep_firing_for: 2m
         labels:
@@ -141,6 +142,7 @@ groups:
             rabbitmq_detailed_queue_consumers > 0 or rabbitmq_queue_consumers{queue!=""} > 0
           )
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 1h
         keep_firing_for: 30s
         labels:
@@ -154,6 +156,7 @@ groups:
           mqconsole_queue_oldest_message_age_seconds{queue!~".*(dead|dlq|dlx).*"} > 3600
           and on (cluster, vhost, queue) (rabbitmq_detailed_queue_consumers > 0 or rabbitmq_queue_consumers{queue!=""} > 0)
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 1m
         keep_firing_for: 30s
         labels:
@@ -189,7 +192,9 @@ groups:
           summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) has a redelivery ratio of {{ $value | humanizePercentage }}."
           runbook_url: https://mq.example.org/runbooks/redelivery-storm/
       - alert: MqconsolePauseForgotten
-        expr: max by (cluster, vhost, queue) (mqconsole_queue_paused_indefinitely) == 1
+        expr: >-
+          max by (cluster, vhost, queue) (mqconsole_queue_paused_indefinitely) == 1
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 1h
         labels:
           severity: warning
@@ -198,7 +203,9 @@ groups:
           summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is still paused and will not resume automatically."
           runbook_url: https://mq.example.org/runbooks/pause-forgotten/
       - alert: MqconsoleBreakerOpen
-        expr: max by (cluster, vhost, queue) (mqconsole_queue_breaker_open) == 1
+        expr: >-
+          max by (cluster, vhost, queue) (mqconsole_queue_breaker_open) == 1
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         keep_firing_for: 30s
         labels:
           severity: critical
@@ -251,7 +258,9 @@ groups:
           summary: "Node {{ $labels.node }} (cluster {{ $labels.cluster }}) is predicted to reach its free disk space limit within four hours."
           runbook_url: https://mq.example.org/runbooks/disk-full-forecast/
       - alert: MqconsoleQueueLimitForecast
-        expr: predict_linear(mqconsole_queue_limit_ratio[2m], 3600) >= 1 and mqconsole_queue_limit_ratio > 0.5
+        expr: >-
+          predict_linear(mqconsole_queue_limit_ratio[2m], 3600) >= 1 and mqconsole_queue_limit_ratio > 0.5
+          unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 4m
         keep_firing_for: 1m
         labels:
@@ -300,6 +309,61 @@ groups:
         annotations:
           summary: "The archive of {{ $labels.cluster }} is {{ $value | humanizeDuration }} behind."
           runbook_url: https://mq.example.org/runbooks/archive-behind/
+      - alert: MqconsoleStandbyLagging
+        expr: mqconsole_standby_recovery_point_seconds > 30 and mqconsole_standby_connected == 1
+        for: 30s
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: standby-lagging
+        annotations:
+          summary: "The standby of {{ $labels.cluster }} is {{ $value | humanizeDuration }} behind."
+          runbook_url: https://mq.example.org/runbooks/standby-lagging/
+      - alert: MqconsoleStandbyDisconnected
+        expr: mqconsole_standby_connected == 0
+        for: 30s
+        keep_firing_for: 30s
+        labels:
+          severity: critical
+          rule: standby-disconnected
+        annotations:
+          summary: "{{ $labels.cluster }} has no contact with its other site."
+          runbook_url: https://mq.example.org/runbooks/standby-disconnected/
+      - alert: MqconsoleStandbyNotPromotable
+        expr: mqconsole_standby_promotable == 0 and mqconsole_standby_connected == 1
+        for: 15m
+        keep_firing_for: 30s
+        labels:
+          severity: warning
+          rule: standby-not-promotable
+        annotations:
+          summary: "The standby of {{ $labels.cluster }} is not promotable."
+          runbook_url: https://mq.example.org/runbooks/standby-not-promotable/
+      - alert: MqconsoleSiteFenced
+        expr: mqconsole_site_role{role="fenced"} == 1
+        labels:
+          severity: critical
+          rule: site-fenced
+        annotations:
+          summary: "{{ $labels.cluster }} is a former primary, and must rejoin as the standby."
+          runbook_url: https://mq.example.org/runbooks/site-fenced/
+      - alert: MqconsolePrimaryBlocked
+        expr: mqconsole_site_blocked == 1
+        keep_firing_for: 30s
+        labels:
+          severity: critical
+          rule: primary-blocked
+        annotations:
+          summary: "The lag limit blocks all publishers and deliveries of {{ $labels.cluster }}."
+          runbook_url: https://mq.example.org/runbooks/primary-blocked/
+      - alert: MqconsolePrimaryRolledBack
+        expr: mqconsole_site_rolled_back_queues > 0
+        labels:
+          severity: critical
+          rule: primary-rolled-back
+        annotations:
+          summary: "{{ $labels.cluster }} has retained {{ $value }} queues after a rollback of the primary."
+          runbook_url: https://mq.example.org/runbooks/primary-rolled-back/
       - alert: MqconsoleFsyncSlow
         expr: mqconsole_node_fsync_seconds > 0.1
         for: 30s

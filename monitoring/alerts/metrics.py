@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import replace
 from datetime import datetime
@@ -19,7 +19,8 @@ from brokers.utils import leases
 from monitoring import heartbeats
 from monitoring.alerts.rules.evaluate import MetricsSnapshot
 from monitoring.timeseries import backups, store
-from monitoring.timeseries.live import affected_objects, compute_metrics
+from monitoring.timeseries.live import affected_objects, compute_metrics, site_role_values
+from monitoring.timeseries.site import site_metrics
 from monitoring.timeseries.subject import Subject
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,8 @@ MAX_COLLECTED_AGE_S: Final = 5.0
 """Values from the collector that are older than this are not used."""
 POLL_TIMEOUT_S: Final = 8.0
 """The shared timeout for polling all clusters. A slower cluster counts as unreachable."""
+SITE_TIMEOUT_S: Final = 1.0
+"""The site status needs a quorum, so waiting longer for it would delay the alert that there is none."""
 SUBJECT_KINDS: Final = ("cluster", "node", "queue")
 
 COLLECTOR_ONLY_METRICS: Final = frozenset(("elections", "dead_letters"))
@@ -103,16 +106,23 @@ def _poll_clusters(clusters: list[Cluster], at: float) -> dict[int, MetricsSnaps
     """Poll the clusters concurrently, so that one that hangs does not delay the others."""
     if not clusters:
         return {}
-    pool = ThreadPoolExecutor(2 * len(clusters), thread_name_prefix="poll")
+    pool = ThreadPoolExecutor(3 * len(clusters), thread_name_prefix="poll")
     try:
         futures = [
-            (cluster, pool.submit(_fetch_state, cluster), pool.submit(_fetch_health, cluster))
+            (
+                cluster,
+                pool.submit(_fetch_state, cluster),
+                pool.submit(_fetch_health, cluster),
+                pool.submit(site_metrics, cluster),
+            )
             for cluster in clusters
         ]
         deadline = time.monotonic() + POLL_TIMEOUT_S
         return {
-            cluster.pk: _await_snapshot(cluster, future, health, at, max(0.1, deadline - time.monotonic()))
-            for cluster, future, health in futures
+            cluster.pk: _await_snapshot(
+                cluster, future, health, site, at, max(0.1, deadline - time.monotonic())
+            )
+            for cluster, future, health, site in futures
         }
     finally:
         # The threads exit when their requests complete or time out.
@@ -131,6 +141,7 @@ def _await_snapshot(
     cluster: Cluster,
     future: Future[ClusterUpdate],
     health: Future[Health | None],
+    site: Future[dict[str, float]],
     at: float,
     timeout_s: float,
 ) -> MetricsSnapshot:
@@ -148,5 +159,9 @@ def _await_snapshot(
         poll_error = "internal error; see the console log"
     values = group_by_kind(compute_metrics(change.nodes, change.queues, poll_error, change.health))
     values["cluster"][""] |= {**change.rates, **backups.backup_metrics(cluster, at)}
+    if poll_error is None:
+        values["cluster"][""] |= site_role_values(change.site_role)
+        if wait([site], SITE_TIMEOUT_S).done:
+            values["cluster"][""] |= site.result()
     affected = affected_objects(change.nodes, change.health)
     return MetricsSnapshot(at, poll_error is None, values, poll_error or "", COLLECTOR_ONLY_METRICS, affected)

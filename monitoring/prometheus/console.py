@@ -11,6 +11,7 @@ from prometheus_client import ProcessCollector
 
 from brokers.adapters import VERSION
 from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, COUNTER, Exposition
+from brokers.embedded.http_api.prometheus.site import SITE_METRICS
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats
 from monitoring.models.alerts import Alert, Severity
@@ -32,6 +33,7 @@ _COLLECTED_METRICS: Final = {
         ),
         ("backups_damaged", "backups_damaged", "Backups and archives with missing or corrupt files", 1),
         ("archive_lag", "archive_lag_seconds", "Lag of the continuous archive", 1),
+        *((metric.name.removesuffix("_seconds"), metric.name, metric.help, 1) for metric in SITE_METRICS),
     ),
     "node": (
         ("broken_links", "node_broken_links", "Peers that the node reaches only through a relay", 1),

@@ -20,6 +20,7 @@ from brokers.embedded.http_api.prometheus.exporter import OBJECT_FAMILIES, Expor
 from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, Exposition, Labeled, Labels
 from brokers.embedded.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES
 from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
+from brokers.embedded.http_api.prometheus.site import ROLE_METRICS
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
@@ -84,6 +85,7 @@ class ClusterExporter(Exporter):
                 CONSOLE_PREFIX, NODE_LAG_METRICS, [(replicas[name], self._labels(node=name))]
             )
         self._exposition.add(CONSOLE_PREFIX, CLUSTER_METRICS, [(self._state, self._labels())])
+        self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(self._state.site_role, self._labels())])
 
     def _add_objects(self, families: Set[str], prefix: str) -> None:
         super()._add_objects(families, prefix)

@@ -10,7 +10,7 @@ from typing import Final
 
 from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
 from brokers.adapters.health import Health
-from brokers.adapters.types import Node, Queue
+from brokers.adapters.types import Node, Queue, SiteRole
 from monitoring.timeseries.subject import Subject, subject_of_queue
 
 Values = dict[str, float]
@@ -68,6 +68,10 @@ def compute_metrics(
 def health_values(health: Health | None) -> Values:
     """Return the cluster's metrics that come from its health checks."""
     return {} if health is None else {name: float(count) for name, count in health.problem_counts().items()}
+
+
+def site_role_values(role: SiteRole) -> Values:
+    return {"site_read_only": float(role != "primary"), "site_fenced": float(role == "fenced")}
 
 
 def affected_objects(nodes: Iterable[Node], health: Health | None) -> dict[str, list[str]]:

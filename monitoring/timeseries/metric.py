@@ -116,6 +116,14 @@ _METRICS: Final = (
     Metric(77, "queues_without_statistics", _("Queues without statistics"), "count", _CLUSTER),
     Metric(78, "unroutable_rate", _("Unroutable"), "messages/s", _CLUSTER),
     Metric(80, "heartbeat_age", _("Time since last heartbeat"), "seconds", ("console",)),
+    Metric(81, "site_read_only", _("Site is read-only"), "flag", _CLUSTER),
+    Metric(82, "site_fenced", _("Site is fenced"), "flag", _CLUSTER),
+    Metric(83, "site_blocked", _("Blocked by the lag limit"), "flag", _CLUSTER),
+    Metric(84, "site_epoch", _("Epoch"), "count", _CLUSTER),
+    Metric(85, "site_rolled_back_queues", _("Rolled-back queues"), "count", _CLUSTER),
+    Metric(86, "standby_connected", _("Sites are in contact"), "flag", _CLUSTER, worst="min"),
+    Metric(87, "standby_promotable", _("Standby is promotable"), "flag", _CLUSTER, worst="min"),
+    Metric(88, "standby_recovery_point", _("Recovery point of the standby"), "seconds", _CLUSTER),
 )
 
 METRICS: Final[Mapping[str, Metric]] = {metric.name: metric for metric in _METRICS}

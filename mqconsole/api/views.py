@@ -9,8 +9,10 @@ from typing import Any, Final
 from ninja import Query, Router
 from pydantic import BaseModel, Field
 
+from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
-from brokers.adapters.types import Queue
+from brokers.adapters.types import Queue, SiteRole
+from brokers.features.standby.status import status_as_json
 from brokers.models import Cluster
 from brokers.utils.authorization import VIEW
 from brokers.utils.statistics import total
@@ -127,6 +129,29 @@ class ArchiveDetail(ResponseSchema):
 
 class ArchiveList(ResponseSchema):
     archives: list[ArchiveDetail]
+
+
+class SiteDetail(ResponseSchema):
+    """The same fields as `mqconsole standby status --json`."""
+
+    name: str
+    role: SiteRole
+    epoch: int = Field(description="Raised by every promotion.")
+    is_active: bool = Field(description="The site serves AMQP clients.")
+    other_site: OtherSite | None = Field(description="Null if the cluster has no standby.")
+    promotable: bool
+    promotion_blocker: str = Field(description="The reason why the standby is not promotable.")
+    recovery_point_s: float | None = Field(description="Messages confirmed before then are on the standby.")
+    max_lag_s: float | None
+    is_lag_enforced: bool
+    promotion_wait_s: float | None = Field(description="Null if a promotion can leave two active sites.")
+    queues: int
+    behind_count: int
+    behind: list[LaggingQueue] = Field(description="The first 100 queues that are behind.")
+    problem: str = Field(description="The error that stops the replication.")
+    clock_skew_s: float
+    transient_queues: int = Field(description="Queues of this site that are not replicated.")
+    rolled_back_queues: int
 
 
 class ReplicaDetail(ResponseSchema):
@@ -269,6 +294,12 @@ def list_archives(request: ApiRequest, cluster: str) -> ArchiveList:
     return ArchiveList(
         archives=[ArchiveDetail.model_validate(row) for row in request.auth.cluster.archives.all()]
     )
+
+
+@router.get("/clusters/{slug:cluster}/standby", auth=READ_CLUSTER, response=SiteDetail)
+def get_standby(request: ApiRequest, cluster: str) -> SiteDetail:
+    """Return the role of this site, and the state of the replication between the primary and its standby."""
+    return SiteDetail.model_validate(status_as_json(request.auth.cluster.adapter().standby().status()))
 
 
 @router.get("/clusters/{slug:cluster}/queues", auth=READ_QUEUES, response=QueueList)

@@ -56,6 +56,7 @@ from brokers.adapters.types import (
     LeadershipTransfer,
     Node,
     Queue,
+    SiteRole,
 )
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.control import api
@@ -192,6 +193,9 @@ class EmbeddedCluster(Cluster):
     def traffic_control(self) -> TrafficControl:
         return EmbeddedTrafficControl(self._call)
 
+    def site_role(self) -> SiteRole:
+        return self._call(api.GetSnapshot(queues=False)).get("site_role", "primary")
+
     def standby(self) -> Standby:
         return EmbeddedStandby(self._call)
 
@@ -315,6 +319,7 @@ def parse_change(data: Mapping[str, Any], skews: ClockSkews, *, full: bool) -> C
         removed_nodes=tuple(removed.get("nodes", ())),
         cluster_name=data["cluster"]["name"] if "cluster" in data else None,
         answered_by=data.get("answered_by"),
+        site_role=data.get("site_role", "primary"),
     )
 
 

@@ -22,6 +22,7 @@ from brokers.adapters.types import (
     Node,
     Queue,
     QueueKey,
+    SiteRole,
 )
 from brokers.utils.translatable import gettext as _
 
@@ -181,6 +182,10 @@ class Cluster(ABC):
 
     def traffic_control(self) -> TrafficControl:
         raise RequestRejected(self.unsupported_capabilities["control_traffic"])
+
+    def site_role(self) -> SiteRole:
+        """Return the role in a pair of sites. Unlike ``Standby.status``, this needs no quorum."""
+        return "primary"
 
     def standby(self) -> Standby:
         raise RequestRejected(_("this cluster type does not support a standby site"))

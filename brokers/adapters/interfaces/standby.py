@@ -9,9 +9,10 @@ from brokers.embedded.engine.control.api.standby import MIN_MAX_LAG_S as MIN_MAX
 from brokers.embedded.engine.control.api.standby import StandbyInvitation
 from brokers.embedded.engine.control.site_rows import LaggingQueue as LaggingQueue
 from brokers.embedded.engine.control.site_rows import OtherSite as OtherSite
-from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
 from brokers.embedded.engine.control.site_rows import SiteStatus as SiteStatus
 from brokers.embedded.engine.control.site_rows import StrandedQueue as StrandedQueue
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS as LOCAL_VHOSTS
+from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST as ROLLBACK_VHOST
 
 
 class Standby(ABC):

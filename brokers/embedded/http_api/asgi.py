@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import traceback
@@ -36,6 +37,7 @@ from brokers.embedded.http_api.messages import (
     Response,
     count_json_values,
 )
+from brokers.embedded.http_api.routing import Route
 from brokers.environment import DEFAULT_MAX_BODY_BYTES
 from brokers.utils.fair_budget import BudgetExceeded
 
@@ -68,6 +70,7 @@ class ManagementApp:
         self._max_body_bytes = max_body_bytes
         self._console = console or ConsoleProxy()
         self._logins = LoginQueue()
+        self._anonymous_checks: dict[Route, asyncio.Task[Response]] = {}
         self._budget = budget or ProcessBudget(max_body_bytes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -110,6 +113,8 @@ class ManagementApp:
         call = dispatch.resolve(http)
         if isinstance(call, Response):
             return _encode(call, http)
+        if call.route.tag == "anonymous":
+            return _encode(await self._run_anonymous_check(call.route), http)
         log_in = partial(dispatch.authenticate, http, self._cluster, call)
         user = await self._logins.run(http.host, call.user, log_in)
         budget, route, client = self._budget, call.route, client_of(incoming.scope)
@@ -133,6 +138,15 @@ class ManagementApp:
             # The response to a change must be sent: it can contain messages that have been acknowledged.
             reservation.resize(len(response.body), can_refuse=is_read)
         return response
+
+    async def _run_anonymous_check(self, route: Route) -> Response:
+        """Run a health check. Concurrent requests share one run, so anonymous clients cannot overload the node."""
+        check = self._anonymous_checks.get(route)
+        if check is None or check.done():
+            check = self._anonymous_checks[route] = asyncio.create_task(
+                asyncio.to_thread(route.handler, self._cluster)
+            )
+        return await asyncio.shield(check)
 
     def _encode_error(self, error: ApiError | ControlError, http: HttpRequest) -> responses.Response:
         if isinstance(error, ControlError):

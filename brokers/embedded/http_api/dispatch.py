@@ -55,7 +55,7 @@ def resolve(http: HttpRequest) -> Call | Response:
         return Response(status=status, headers={"allow": ", ".join([*allowed, "OPTIONS"])})
     route, variables = by_method[http.method]
     if route.tag == "anonymous":
-        return route.handler(**variables)
+        return Call(route, variables, "", "") if route.is_health_check else route.handler(**variables)
     # A browser adds cached Basic credentials to a form that another site submits, such as a definitions upload.
     # No GET changes anything, and the other site cannot read its response.
     if route.method != "GET" and _is_cross_origin(http.headers):

@@ -14,7 +14,8 @@ from urllib.parse import unquote
 from brokers.embedded.http_api.messages import Response
 
 Tag = Literal["anonymous", "management", "policymaker", "monitoring", "administrator"]
-"""The user tag that a route requires. ``anonymous`` routes need no credentials, and get no ``Request``."""
+"""The user tag that a route requires. ``anonymous`` routes need no credentials, and get no ``Request``.
+An anonymous health check gets the ``Gateway``."""
 VHostAccess = Literal["permitted", "monitored", "any"]
 """Access to the ``{vhost}`` of a path: administrators and users with a permission entry for it; also users
 with the monitoring tag; or every user with the route's tag."""

@@ -91,7 +91,7 @@ def removal_reports(home: Path) -> list[dict[str, Any]]:
 
 
 def site_reports(home: Path) -> list[dict[str, Any]]:
-    """Return this machine's audit records of ``mqconsole standby``, with ``operation``, ``state`` and ``details``."""
+    """Return this machine's audit records of ``mqconsole standby``, with ``operation`` and ``state``."""
     return _load_reports(home, SITE_OPERATIONS)
 
 

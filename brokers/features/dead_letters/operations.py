@@ -771,6 +771,7 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
 
     name: ClassVar[str] = "discard"
     title = gettext_lazy("Discard")
+    changes_replicated_data = True
     access = WRITES_QUEUES
     parameter_model = SelectionParameters
     irreversible = True

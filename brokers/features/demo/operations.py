@@ -44,6 +44,7 @@ POLL_INTERVAL_S: Final = 0.2
 class DemoOperation(OperationType[ClusterParameters]):
     """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
 
+    changes_replicated_data = True
     parameter_model = ClusterParameters
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
@@ -175,6 +176,7 @@ class DeployBadRelease(OperationType[ClusterParameters]):
 
     name: ClassVar[str] = "break-demo"
     title = gettext_lazy("Deploy bad release")
+    changes_replicated_data = True
     parameter_model = ClusterParameters
     access = WRITES_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"

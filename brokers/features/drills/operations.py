@@ -43,6 +43,7 @@ class Drill(BackgroundOperation[DrillParameters]):
 
     name: ClassVar[str] = "drill"
     title = gettext_lazy("Drill")
+    changes_replicated_data = True
     access = WRITES_CLUSTER
     parameter_model = DrillParameters
     unit: ClassVar[str] = ""

@@ -66,6 +66,7 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
 
     name: ClassVar[str] = "declare-queue"
     title = gettext_lazy("Declare queue")
+    changes_replicated_data = True
     access = WRITES_CLUSTER
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -121,6 +122,7 @@ class Purge(BulkOperation[QueuesParameters]):
 
     name: ClassVar[str] = "purge"
     title = gettext_lazy("Purge")
+    changes_replicated_data = True
     parameter_model = QueuesParameters
     irreversible = True
     required_capability = "change_topology"
@@ -218,6 +220,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
     name: ClassVar[str] = "delete-queue"
     title = gettext_lazy("Delete queue")
+    changes_replicated_data = True
     parameter_model = DeleteQueueParameters
     irreversible = True
     required_capability = "change_topology"

@@ -26,9 +26,11 @@ def status_as_json(status: SiteStatus) -> dict[str, Any]:
     return values | progress
 
 
+def describe_lag_reason(queue: LaggingQueue) -> str:
+    progress = f" {queue.copied_messages:,}/{queue.total_messages:,}" if queue.reason == "copying" else ""
+    return _(LAG_REASONS[queue.reason]) + progress
+
+
 def describe_lag(queue: LaggingQueue) -> str:
     """Return the name of a queue with the reason why it is behind."""
-    reason = _(LAG_REASONS[queue.reason])
-    if queue.reason == "copying":
-        reason += f" {queue.copied_messages:,}/{queue.total_messages:,}"
-    return queue_name(queue.vhost, queue.name) + " (" + reason + ")"
+    return queue_name(queue.vhost, queue.name) + " (" + describe_lag_reason(queue) + ")"

@@ -146,6 +146,7 @@ def _find_policy(policies: Iterable[Policy], params: PolicyParameters) -> Policy
 class TopologyOperation(OperationType[P]):
     """An operation on an exchange, a binding or a policy."""
 
+    changes_replicated_data = True
     access = WRITES_CLUSTER
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -545,6 +546,7 @@ class ReleaseDelayed(
 
     name: ClassVar[str] = "release-delayed"
     title = gettext_lazy("Release delayed messages")
+    changes_replicated_data = True
     access = WRITES_CLUSTER
     parameter_model = DelayedMessagesParameters
     can_be_partial = True

@@ -58,6 +58,7 @@ Selection = TypeVar("Selection", bound=SelectionParameters)
 class TrafficControlOperation(BulkOperation[Selection]):
     """An operation on the deliveries of queues that are listed or that match a pattern."""
 
+    changes_replicated_data = True
     required_capability: ClassVar[Capability | None] = "control_traffic"
     verify_timeout_s = METADATA_TIMEOUT_S
 

@@ -201,12 +201,13 @@ class Page:
         return {"page": self, "cluster": self.cluster, "state": state, **self.context(state)}
 
     def all_parts(self, context: Context) -> Iterator[Part | Rows]:
-        """Yield the page's parts and the common ones: cluster connection status and firing alerts."""
+        """Yield the page's parts and the common ones: connection status, site role and firing alerts."""
         state: State = context["state"]
         yield Part(
             "layout/_cluster_status.html",
             depends_on=(state.connection_error, state.unreachable_since, bool(state.nodes)),
         )
+        yield Part("layout/_site_role.html", depends_on=state.site_role)
         yield self.layout_part
         yield from self.parts(context)
 

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from brokers.adapters.health import Health
-from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey
+from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey, SiteRole
 from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.live.ranking import QueueIndex
 from brokers.utils.change_stream import update_records
@@ -157,6 +157,7 @@ class State:
         self.health: Health | None = None
         self.cluster_name = ""
         self.answered_by: str | None = None
+        self.site_role: SiteRole = "primary"
         self.version = 0
         """A counter of state changes. Incrementing it invalidates the values cached by ``derive``."""
         self.sampled = 0.0
@@ -215,6 +216,7 @@ class State:
         self.answered_by = change.answered_by or self.answered_by
         self.cluster_name = change.cluster_name or self.cluster_name
         self.rates = change.rates
+        is_role_new, self.site_role = change.site_role != self.site_role, change.site_role
         self._updated_at = self._clock()
         is_health_new, self.health = change.health != self.health, change.health
         internal = self._apply_internal(change)
@@ -242,7 +244,7 @@ class State:
             self._change_log.append((self._sequence, touched))
         nodes = frozenset(node.name for node in change.nodes) | frozenset(change.removed_nodes)
         return Delta(
-            affects_all=has_reconnected,
+            affects_all=has_reconnected or is_role_new,
             nodes=nodes,
             queues=touched,
             internal_queues=internal,
@@ -328,7 +330,7 @@ class State:
         scoped_state.histories = {
             key: deepcopy(old) for key, old in self.histories.items() if key in scoped_state.queues
         }
-        for name in ("cluster_name", "answered_by", "sampled", "sampled_at", "_epoch"):
+        for name in ("cluster_name", "answered_by", "site_role", "sampled", "sampled_at", "_epoch"):
             setattr(scoped_state, name, getattr(self, name))
         scoped_state._connection_error, scoped_state._unreachable_since, scoped_state._unreachable_at = (
             self._connection_error,

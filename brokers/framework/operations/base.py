@@ -22,6 +22,7 @@ from brokers.adapters.errors import (
 )
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.interfaces.standby import LOCAL_VHOSTS
 from brokers.adapters.types import Capability, QueueKey
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
@@ -106,6 +107,7 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
                 record_message_access(row, "searched", self.queues(params)[0], preview=self.name)
             try:
                 refuse_if(cluster.unsupported_capabilities.get(self.required_capability, ""))
+                _refuse_on_standby(self, cluster, params)
                 result = plan(self, row, cluster, params)
                 if result.refusal:
                     return result
@@ -120,6 +122,19 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
             return _with_risks(replace(result, warnings=warnings), risks, params)
 
     return wrapper
+
+
+def _refuse_on_standby(kind: OperationType[P], cluster: Cluster, params: P) -> None:
+    """Refuse a change of replicated data unless the site is the primary. Site-local virtual hosts are exempt."""
+    if not kind.changes_replicated_data:
+        return
+    vhosts = {vhost for vhost, _name in kind.queues(params)} or {getattr(params, "vhost", None)}
+    if not vhosts <= LOCAL_VHOSTS and cluster.site_role() != "primary":
+        raise PreconditionFailed(
+            _(
+                "This site is not the primary, so its queues and definitions are read-only. Use the primary site."
+            )
+        )
 
 
 def _with_risks(plan: Plan[P], risks: tuple[Risk, ...], params: P) -> Plan[P]:
@@ -146,6 +161,8 @@ class OperationType(ABC, Generic[P]):
     """The resources that the user needs permission for. If this is empty, all users are denied."""
     required_capability: ClassVar[Capability | None] = None
     """The capability that the cluster must have. Without it, the plan is refused with the cluster's reason."""
+    changes_replicated_data: ClassVar[bool] = False
+    """True if the operation changes messages or definitions, so that only a primary site can run it."""
     irreversible: ClassVar[bool] = False
     """True if the user must re-authenticate to start the operation."""
     target_template: ClassVar[str] = "the cluster"
@@ -244,6 +261,7 @@ class OperationType(ABC, Generic[P]):
 class AccessOperation(OperationType[P]):
     """An operation on a broker's virtual hosts, users or permissions."""
 
+    changes_replicated_data = True
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "administer"
     irreversible = True

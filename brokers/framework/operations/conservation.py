@@ -87,6 +87,7 @@ class Baseline(TypedDict):
 class MessageTransfer(BackgroundOperation[P]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
+    changes_replicated_data = True
     can_be_partial = True
     confinement_note = gettext_noop(
         "Your role is limited to some queues, so a message that is imported or sent to another queue "

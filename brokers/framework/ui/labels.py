@@ -59,6 +59,13 @@ STATUS_STYLES: Final = {
     "warning": StatusStyle("warn", "▲", lazy("warning")),
     "critical": StatusStyle("bad", "■", lazy("critical")),
 }
+SITE_ROLE_STYLES: Final = {
+    "primary": StatusStyle("good", "★", lazy("primary")),
+    "standby": StatusStyle("plain", "●", lazy("standby")),
+    **dict.fromkeys(("draining", "demoted"), StatusStyle("warn", "◐", lazy("switching over"))),
+    "promoting": StatusStyle("warn", "◐", lazy("promoting")),
+    "fenced": STATUS_STYLES["fenced"],
+}
 CONSUMER_STATUSES: Final = {
     "idle": ("plain", "○", lazy("idle")),
     "working": ("good", "●", lazy("active")),

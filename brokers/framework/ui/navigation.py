@@ -37,6 +37,7 @@ GROUPS: Final = (
     (
         Section("nodes", _("Nodes"), "n"),
         Section("backups", _("Backups"), "b"),
+        Section("standby", _("Standby"), "y"),
         Section("drills", _("Drills"), "r"),
     ),
     (

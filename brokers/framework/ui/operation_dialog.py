@@ -180,7 +180,7 @@ class OperationView(ClusterView):
         try:
             existing = runner.find_by_idempotency_key(self.kind, self.cluster, request.user, idempotency_key)
             if existing is not None:
-                return self._result_response(request, existing)
+                return self.result_response(request, existing)
             rate = parse_whole_number(form.get("rate", ""), _("the rate"), MAX_RATE_PER_S) or None
             plan = self.plan(form)
             if not all(is_accepted for _value, _label, is_accepted in _risk_choices(plan, form)):
@@ -200,7 +200,7 @@ class OperationView(ClusterView):
             return self.show(request, form, str(error), 409)
         finally:
             query_cache.invalidate(self.cluster.pk)  # cached query results are now stale
-        return self._result_response(request, operation)
+        return self.result_response(request, operation)
 
     def _confirmation_error(self, form: QueryDict, plan: Plan, reason: str) -> str:
         """Return why the confirmation is insufficient, or "" if it is valid."""
@@ -221,7 +221,7 @@ class OperationView(ClusterView):
             return _("Enter a reason. It is recorded with the operation. Nothing was changed.")
         return ""
 
-    def _result_response(self, request: HttpRequest, operation: Operation) -> HttpResponse:
+    def result_response(self, request: HttpRequest, operation: Operation) -> HttpResponse:
         """Report the operation's outcome, or redirect to its progress page."""
         has_own_page = operation.state in Operation.OPEN_STATES or operation.state == Operation.State.PARTIAL
         if has_own_page or isinstance(OPERATION_TYPES[operation.kind], BackgroundOperation):

@@ -13,7 +13,7 @@ from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
 
 FLAG_OVERRIDES: Final = {"reason": "--close-reason", "addresses": "--address"}
-"""Command-line option names for operation parameters that collide with this command's own, or have no regular singular."""
+"""Option names for parameters that collide with this command's own options, or have no regular singular."""
 
 
 class Command(ClusterCommand):

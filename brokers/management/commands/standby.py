@@ -14,6 +14,9 @@ from django.core.management.base import BaseCommand, CommandError
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.embedded.engine.config import SITE_OPERATIONS, ClusterConfig
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.client import ControlClient
+from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.forced_recovery import new_report
 from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
 from brokers.features.standby.operations.promotion import Promote, Switchover
@@ -29,6 +32,7 @@ from brokers.utils.formatting import duration
 
 POLL_INTERVAL_S: Final = 0.5
 PROGRESS_INTERVAL_S: Final = 2.0
+REPORT_TIMEOUT_S: Final = 2.0
 
 
 class Command(BaseCommand):
@@ -67,10 +71,13 @@ class Command(BaseCommand):
         self.row = Cluster(slug=DEFAULT_CLUSTER, kind=Cluster.Kind.EMBEDDED)
         self.cluster, self.options = self.row.adapter(), options
         self._last_progress = ("", 0.0)
+        self._reports: list[dict[str, Any]] = []
         try:
             getattr(self, f"handle_{options['action'].replace('-', '_')}")()
         except (ValueError, ClusterError) as error:
             raise CommandError(str(error)) from error
+        finally:
+            self._share_reports()
 
     def handle_status(self) -> None:
         status = self.cluster.standby().status()
@@ -181,10 +188,24 @@ class Command(BaseCommand):
         config = ClusterConfig.load(settings.MQ_HOME)
         details["reason"] = self.options["reason"]
         report = new_report(config, operation=kind.name, state=state, details=details)
+        self._reports.append(report)
         try:
             config.save_report(SITE_OPERATIONS, report["at"], report)
         except OSError as error:
             self.stderr.write(f"Warning: the audit record could not be saved: {error}")
+
+    def _share_reports(self) -> None:
+        """Copy the reports to the other machines, where the console may run. This is last, as they may be down."""
+        if not self._reports:
+            return
+        config = ClusterConfig.load(settings.MQ_HOME)
+        control = ControlClient.from_config(config)
+        for node in (node for node in config.nodes if node not in config.local_nodes):
+            try:
+                for report in self._reports:
+                    control.send(api.NoteSiteOperation(report), node=node.name, timeout=REPORT_TIMEOUT_S)
+            except ControlError as error:
+                self.stderr.write(f"Warning: {node.name} did not store the audit record: {error.text}")
 
 
 def seconds(text: str) -> float | None:

@@ -65,6 +65,8 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
     if kind == "node":
         is_available = values.get("up", 1.0) > 0 or metric in ("up", "data_loss")
     elif kind == "cluster":
+        if metric.startswith("standby_"):  # They do not apply to a cluster that reports no other site.
+            return "site_epoch" in values or metric in values
         is_available = (
             values.get("reachable", 1.0) > 0 or metric in _KNOWN_WHEN_UNREACHABLE
         ) and not is_lower_bound(values, metric)
@@ -122,6 +124,17 @@ def is_suspended_by_pause(rule: Rule) -> bool:
 def is_explained_by_pause(rule: Rule, values: Mapping[str, float]) -> bool:
     """Return True if the queue is paused or its circuit breaker is open, and that suspends ``rule``."""
     return any(map(values.get, PAUSE_METRICS)) and is_suspended_by_pause(rule)
+
+
+def is_suspended_on_standby(rule: Rule) -> bool:
+    """Return True if ``rule`` watches messages or consumers, which only the primary site serves."""
+    if rule.subject_kind == "queue":
+        return rule.metric not in _KNOWN_WITHOUT_LEADER
+    return rule.subject_kind == "cluster" and rule.metric in (
+        *_FROM_STATISTICS,
+        "dead_letters",
+        "connections",
+    )
 
 
 def forecast_limit(rule: Rule, values: Mapping[str, float]) -> float | None:

@@ -213,6 +213,41 @@ _BUILTIN_RULES: Final = (
         message=_("The archive is {value} behind."),
     ),
     _builtin(
+        "standby-lagging", "cluster", "standby_recovery_point", threshold=30, clear_threshold=10,
+        only_metric="standby_connected", duration=30, keep_firing=30, name=_("Standby lagging"),
+        description=_("The standby is falling behind. A forced promotion would lose the most recent messages."),
+        message=_("The standby is {value} behind the primary."),
+    ),
+    _builtin(
+        "standby-disconnected", "cluster", "standby_connected", comparison="below", threshold=1, duration=30,
+        keep_firing=30, severity="critical", name=_("No contact between the sites"),
+        description=_("The other site is down or unreachable, so nothing is replicated."),
+        message=_("The primary and the standby are not in contact."),
+    ),
+    _builtin(
+        "standby-not-promotable", "cluster", "standby_promotable", comparison="below", threshold=1,
+        only_metric="standby_connected", duration=15 * MINUTE, keep_firing=30, name=_("Standby not promotable"),
+        description=_("The standby has no complete copy of all queues, or cannot serve them."),
+        message=_("The standby could not take over if the primary were lost."),
+    ),
+    _builtin(
+        "site-fenced", "cluster", "site_fenced", threshold=0, severity="critical", name=_("Site fenced"),
+        description=_("The other site was promoted. This site may hold messages that it never replicated."),
+        message=_("This site is a former primary, and must rejoin as the standby."),
+    ),
+    _builtin(
+        "primary-blocked", "cluster", "site_blocked", threshold=0, keep_firing=30, severity="critical",
+        name=_("Blocked by the lag limit"),
+        description=_("The standby is further behind than the lag limit allows, so the primary has stopped."),
+        message=_("The lag limit blocks all publishers and deliveries."),
+    ),
+    _builtin(
+        "primary-rolled-back", "cluster", "site_rolled_back_queues", threshold=0, severity="critical",
+        name=_("Primary rolled back"),
+        description=_("The primary has lost messages that it had replicated. The standby has retained them."),
+        message=_("Queues retained after a rollback of the primary: {value}."),
+    ),
+    _builtin(
         "fsync-slow", "node", "fsync_ms", threshold=100, clear_threshold=50, duration=30,
         keep_firing=MINUTE, name=_("High fsync latency"),
         description=_("A node's disk is slow to sync writes, which delays publisher confirms for its "

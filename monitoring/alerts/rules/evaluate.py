@@ -17,6 +17,7 @@ from monitoring.alerts.rules.condition import (
     is_lower_bound,
     is_met,
     is_second_condition_met,
+    is_suspended_on_standby,
     measure,
 )
 from monitoring.models import Rule
@@ -81,6 +82,8 @@ def evaluate(
     subjects = snapshot.values.get(rule.subject_kind, {})
     if not snapshot.is_reachable and rule.subject_kind in ("node", "queue"):
         return [Finding(subject, None, None) for subject in _open_subjects(open_alerts)]
+    if snapshot.values.get("cluster", {}).get("", {}).get("site_read_only") and is_suspended_on_standby(rule):
+        return [Finding(subject, None, False) for subject in _open_subjects(open_alerts)]
     if rule.kind == "absence":
         findings = dict(_evaluate_absence(rule, snapshot, subjects, open_alerts, read_window))
     elif rule.needs_history:

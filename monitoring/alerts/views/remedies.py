@@ -76,6 +76,17 @@ _LINKS_BY_RULE: Final = {
     "backup-unverified": (_BACKUPS,),
     "backup-damaged": (_BACKUPS,),
     "archive-behind": (_BACKUPS,),
+    **dict.fromkeys(
+        (
+            "standby-lagging",
+            "standby-disconnected",
+            "standby-not-promotable",
+            "site-fenced",
+            "primary-blocked",
+            "primary-rolled-back",
+        ),
+        (_RemedyLink(_("View both sites"), "standby"),),
+    ),
     "fsync-slow": (_NODE, _RemedyLink(_("Drain…"), "node-drain", takes_subject=True, is_operation=True)),
     "data-loss": (_RemedyLink(_("Fenced queues"), "queues", query="?state=fenced"), _NODES),
     "disk-damaged": (

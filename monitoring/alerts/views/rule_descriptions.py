@@ -82,6 +82,11 @@ CONDITION_TEXTS: Final[dict[tuple[str, str, float | None], str | Promise]] = {
     ("clock_skew", ABOVE, None): lazy("Clock skew above {value}"),
     ("certificate_days", BELOW, None): lazy("Certificate expires within {value}"),
     ("archive_lag", ABOVE, None): lazy("Archive lag above {value}"),
+    ("standby_connected", ABOVE, 0): lazy("Sites are in contact"),
+    ("standby_connected", BELOW, None): lazy("No contact between the sites"),
+    ("standby_promotable", BELOW, None): lazy("Standby not promotable"),
+    ("site_fenced", ABOVE, 0): lazy("Site is fenced"),
+    ("site_blocked", ABOVE, 0): lazy("Blocked by the lag limit"),
     ("backup_overdue", ABOVE, None): lazy("Backup more than {value} overdue"),
     ("backup_unverified", ABOVE, None): lazy("No backup verified for more than {value}"),
 }

@@ -24,6 +24,7 @@ from monitoring.timeseries.collector.downsampling import Downsampler
 from monitoring.timeseries.collector.outages import OutageTracker
 from monitoring.timeseries.collector.sampler import ClusterChanges, Sampler
 from monitoring.timeseries.collector.writer import SeriesWriter
+from monitoring.timeseries.site import site_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -212,7 +213,7 @@ class Collector:
         with self._lock:
             outages = self._outages.update_effects(now, queues)
         events.record_events(self._cluster, queues.values(), self._fetch_client_actions(now), outages)
-        metrics = backups.backup_metrics(self._cluster, now)
+        metrics = backups.backup_metrics(self._cluster, now) | site_metrics(self._cluster)
         count = dead_letters.count(changes)
         if count is not None:
             metrics["dead_letters"] = float(count)

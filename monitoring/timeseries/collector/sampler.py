@@ -24,6 +24,7 @@ from monitoring.timeseries.live import (
     node_summary_values,
     node_values,
     queue_values,
+    site_role_values,
 )
 from monitoring.timeseries.subject import Subject, subject_of_queue
 from monitoring.timeseries.tiers import TIERS
@@ -308,6 +309,7 @@ class ClusterChanges:
         cluster_metrics = {
             **state.rates,
             **health_values(health),
+            **site_role_values(state.site_role),
             "queues_at_risk": float(fault_tolerance(state).at_risk),
             "queues_without_statistics": float(state.totals.without_statistics),
         }

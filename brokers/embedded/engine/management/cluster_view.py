@@ -420,6 +420,7 @@ class ClusterRows(Component):
             },
             "answered_by": self._local.me.name,
             "metadata": self._metadata_status,
+            "site_role": self._metadata.state.site.role,
             "nodes": [row for _, row in self._nodes.values()],
         }
 
@@ -499,6 +500,7 @@ class ClusterRows(Component):
                 ],
                 "sequence": sent_version,
                 "metadata": self._metadata_status,
+                "site_role": self._metadata.state.site.role,
             }
             removed = [key for _, key in _entries_after(self._removed, before, 0)]
             gone = [name for version, name in self._removed_nodes if version > before]

@@ -7,6 +7,7 @@ counts each object once. Samples have no node label: dashboards join on ``rabbit
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Set
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -14,6 +15,7 @@ from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import Exchange
 from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
+from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue, parse_row
 from brokers.embedded.engine.control.traffic_rows import exchange_statistics
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
@@ -30,6 +32,7 @@ from brokers.embedded.http_api.prometheus.exposition import (
 )
 from brokers.embedded.http_api.prometheus.nodes import CHANNEL_TOTALS, EXTRA_METRICS
 from brokers.embedded.http_api.prometheus.queues import QUEUE_COUNT
+from brokers.embedded.http_api.prometheus.site import ROLE_METRICS, SITE_METRICS
 
 Client = TypeVar("Client", Connection, Channel)
 
@@ -69,6 +72,8 @@ class NodeExporter(Exporter):
         super().__init__(exposition, snapshot["cluster"]["name"], snapshot["cluster"]["id"])
         self._gateway = gateway
         self._vhosts = vhosts
+        self._site_role = snapshot["site_role"]
+        self._has_quorum = snapshot["metadata"].get("state") == "running"
         nodes = {row["name"]: parse_row(Node, row) for row in snapshot["nodes"]}
         self._node = nodes.pop(gateway.node)
         self._peers = [peer for peer in nodes.values() if not peer.joining]
@@ -104,6 +109,14 @@ class NodeExporter(Exporter):
         self._exposition.add(CONSOLE_PREFIX, EXTRA_METRICS, self._nodes())
         self._exposition.add(RABBITMQ_PREFIX, [_UNREACHABLE_PEERS], [(self._peers, {})])
         self._exposition.add("", [_PEER_LINK], [(peer, {"peer": peer.name}) for peer in self._peers])
+        self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(self._site_role, {})])
+        if self._has_quorum:
+            with suppress(
+                ControlError
+            ):  # The metadata leader answers. Its loss must not hide the other metrics.
+                self._exposition.add(
+                    CONSOLE_PREFIX, SITE_METRICS, [(self._gateway.call(api.StandbyStatus()), {})]
+                )
 
     def _version_labels(self, node: Node) -> Labels:
         return {"rabbitmq_version": RABBITMQ_VERSION, "product_version": node.version or ""}

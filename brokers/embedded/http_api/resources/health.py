@@ -10,8 +10,10 @@ from typing import Any, Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Listener
+from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, Row, parse_row
 from brokers.embedded.http_api.errors import bad_request
+from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.listing import filter_by_pattern
 from brokers.embedded.http_api.messages import Request, Response
 from brokers.embedded.http_api.node_documents import find_node, listeners_of
@@ -155,6 +157,16 @@ def check_ready(request: Request) -> Response:
     if not any(listener.protocol.startswith("amqp") for listener in overview["local"].listeners):
         return _failed(f"{name} has no active AMQP listener")
     return _check_connection_limit(overview, name)
+
+
+@routes.add("GET", "health/checks/active-site", "anonymous")
+def check_active_site(cluster: Gateway) -> Response:
+    """Check that this site serves clients: it is the primary, and its lag limit does not block it."""
+    try:
+        status = cluster.call(api.StandbyStatus())
+    except ControlError:  # The error can name nodes and hosts, which anonymous clients must not learn.
+        return _failed("the role of this site is unknown, because its node is down or has no quorum")
+    return _passed() if status.is_active else _failed("this site is not active", role=status.role)
 
 
 @routes.add("GET", "health/checks/virtual-hosts")

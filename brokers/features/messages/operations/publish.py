@@ -51,6 +51,7 @@ class PublishMessage(OperationType[PublishParameters]):
 
     name: ClassVar[str] = "publish"
     title = gettext_lazy("Publish")
+    changes_replicated_data = True
     access = WRITES_QUEUES
     required_capability = "publish"
     parameter_model = PublishParameters

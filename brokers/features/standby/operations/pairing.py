@@ -37,7 +37,9 @@ class PairingParameters(MaxLagParameters):
 
 class FollowParameters(PairingParameters):
     invitation: LongSecret = Field(
-        default=None, title=gettext_noop("Invitation"), description="Invitation from the primary site."
+        default=None,
+        title=gettext_noop("Invitation"),
+        description=gettext_noop("The invitation from the primary site."),
     )
 
 
@@ -56,7 +58,7 @@ class InviteStandby(SiteOperation[PairingParameters]):
     name: ClassVar[str] = "standby-invite"
     title = gettext_lazy("Invite standby")
     parameter_model = PairingParameters
-    secret_result = "invitation"
+    secret_result = "invitation"  # noqa: S105  a key, not a secret
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: PairingParameters

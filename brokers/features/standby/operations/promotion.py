@@ -35,13 +35,15 @@ class EpochParameters(Parameters):
 class PromoteParameters(EpochParameters):
     force: bool = Field(
         default=False,
-        title=gettext_noop("Promote even if the standby is not promotable"),
-        description="Promote even if the standby is not promotable, for example during its first sync.",
+        title=gettext_noop("Force"),
+        description=gettext_noop("Promote even if the standby is not promotable, as during its first sync."),
     )
     skip_wait: bool = Field(
         default=False,
-        title=gettext_noop("Do not wait for the lag limit to stop the primary"),
-        description="Do not wait for the lag limit to stop the primary. Both sites can then be active.",
+        title=gettext_noop("Skip the wait"),
+        description=gettext_noop(
+            "Do not wait for the lag limit to stop the primary. Both sites can be active."
+        ),
     )
 
 

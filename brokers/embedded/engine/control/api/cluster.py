@@ -16,6 +16,7 @@ from brokers.embedded.engine.control.api.base import (
 from brokers.embedded.engine.control.log_rows import LEVELS, MAX_ENTRIES, NodeLog
 from brokers.embedded.engine.control.overview_rows import NodeDetails
 from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage, Row
+from brokers.embedded.engine.control.site_rows import SiteRole
 
 
 class Pong(TypedDict):
@@ -56,6 +57,7 @@ class ClusterStatus(TypedDict):
     cluster: ClusterName
     answered_by: str
     metadata: MetadataStatus
+    site_role: SiteRole
     nodes: list[Row]
 
 

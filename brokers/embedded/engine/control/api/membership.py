@@ -45,6 +45,11 @@ class NoteRemoval(NoteInvitation):
     """Store an audit report of ``mqconsole cluster shrink``."""
 
 
+@declare("note_site_operation", "write", "called node")
+class NoteSiteOperation(NoteInvitation):
+    """Store an audit report of ``mqconsole standby``."""
+
+
 @declare(DISCOVER, "read", "called node")
 class Discover(Command[MachineState]):
     """Return the machine's state for cluster formation. It needs no majority."""

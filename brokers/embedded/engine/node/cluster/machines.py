@@ -20,6 +20,7 @@ from brokers.embedded.engine.config import (
     INVITATIONS,
     LOOPBACK,
     REMOVALS,
+    SITE_OPERATIONS,
     ClusterConfig,
     ConfigError,
     NodeConfig,
@@ -210,6 +211,9 @@ class Machines(Api):
 
     async def do_note_removal(self, command: api.NoteRemoval) -> None:
         await self._save_report(REMOVALS, command.report)
+
+    async def do_note_site_operation(self, command: api.NoteSiteOperation) -> None:
+        await self._save_report(SITE_OPERATIONS, command.report)
 
     async def _save_report(self, kind: str, report: api.Table) -> None:
         await asyncio.to_thread(self._local.config.save_report, kind, parse_report_time(report), dict(report))

@@ -1,0 +1,100 @@
+"""The Standby page, and the dialogs of its operations."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django.http import HttpRequest, HttpResponse, QueryDict
+
+from brokers.adapters.interfaces.standby import ROLLBACK_VHOST, SiteStatus
+from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
+from brokers.features.standby.operations.promotion import Promote, Switchover
+from brokers.features.standby.status import describe_lag_reason
+from brokers.framework.live.page import PollingPage
+from brokers.framework.live.state import State
+from brokers.framework.live.watcher import get_state
+from brokers.framework.ui.operation_dialog import OperationView
+from brokers.models import Operation
+from brokers.utils.authorization import VIEW
+
+LATE_RECOVERY_POINT_S: Final = 30.0
+"""The same threshold as in the "standby-lagging" alert rule."""
+
+
+class StandbyPage(PollingPage):
+    """Both sites, the direction of the replication, and the recovery point."""
+
+    permission = VIEW
+    required_capability = "standby"
+    section = "standby"
+    template = "standby/page.html"
+    partials = ("standby/_status.html",)
+
+    def context(self, state: State) -> dict[str, Any]:
+        result = self.query_cluster("standby", lambda: self.cluster.adapter().standby().status())
+        # An outdated role or recovery point would report more safety than there is.
+        status: SiteStatus | None = None if result["error_message"] else result["query_result"]
+        if status is None:
+            return {**result, "site": None}
+        return {
+            **result,
+            "site": status,
+            "is_late": status.recovery_point_s is None or status.recovery_point_s > LATE_RECOVERY_POINT_S,
+            "clock_skew_s": round(abs(status.progress.clock_skew_s)),
+            "behind": [(queue, describe_lag_reason(queue)) for queue in status.progress.behind],
+            "rollback_vhost": ROLLBACK_VHOST,
+        }
+
+
+class SiteOperationView(OperationView):
+    parent = ("standby",)
+
+    def heading(self, form: QueryDict) -> str:
+        return str(self.kind.title)
+
+    def clean_addresses(self, form: QueryDict) -> list[str]:
+        return form.get("addresses", "").replace(",", " ").split()
+
+
+class TypedConfirmationView(SiteOperationView):
+    """The user must type the name of the site, because the consoles of the two sites look the same."""
+
+    def confirmation_text(self, form: QueryDict) -> str:
+        return get_state(self.cluster).cluster_name or self.cluster.name
+
+
+class InviteStandbyView(SiteOperationView):
+    kind = InviteStandby()
+    inputs = ("max_lag", "addresses")
+    has_live_preview = True
+
+    def result_response(self, request: HttpRequest, operation: Operation) -> HttpResponse:
+        if operation.state != Operation.State.DONE or not operation.secret_result:
+            return super().result_response(request, operation)
+        context = {"title": self.kind.title, "summary": operation.step, **operation.secret_result}
+        return self.dialog("standby/_invitation.html", context)
+
+
+class FollowPrimaryView(SiteOperationView):
+    kind = FollowPrimary()
+    inputs = ("invitation", "addresses")
+
+
+class SwitchoverView(TypedConfirmationView):
+    kind = Switchover()
+
+
+class PromoteView(TypedConfirmationView):
+    kind = Promote()
+    inputs = ("force", "skip_wait")
+    has_live_preview = True
+
+
+class MaxLagView(SiteOperationView):
+    kind = SetMaxLag()
+    inputs = ("max_lag",)
+    has_live_preview = True
+
+
+class DetachStandbyView(TypedConfirmationView):
+    kind = DetachStandby()
