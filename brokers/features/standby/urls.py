@@ -11,6 +11,8 @@ urlpatterns = [
     path("standby/follow/", views.FollowPrimaryView.as_view(), name="standby-follow"),
     path("standby/switchover/", views.SwitchoverView.as_view(), name="standby-switchover"),
     path("standby/promote/", views.PromoteView.as_view(), name="standby-promote"),
+    path("standby/rejoin/", views.RejoinView.as_view(), name="standby-rejoin"),
+    path("standby/rehearse/", views.RehearseView.as_view(), name="standby-rehearse"),
     path("standby/max-lag/", views.MaxLagView.as_view(), name="standby-max-lag"),
     path("standby/detach/", views.DetachStandbyView.as_view(), name="standby-detach"),
 ]

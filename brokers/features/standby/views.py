@@ -9,10 +9,13 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from brokers.adapters.interfaces.standby import ROLLBACK_VHOST, SiteStatus
 from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
 from brokers.features.standby.operations.promotion import Promote, Switchover
+from brokers.features.standby.operations.rehearse import Rehearse
+from brokers.features.standby.operations.rejoin import Rejoin
 from brokers.features.standby.status import describe_lag_reason
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
+from brokers.framework.operations import visible_operations
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Operation
 from brokers.utils.authorization import VIEW
@@ -36,6 +39,8 @@ class StandbyPage(PollingPage):
         status: SiteStatus | None = None if result["error_message"] else result["query_result"]
         if status is None:
             return {**result, "site": None}
+        operations = visible_operations(self.cluster)
+        rejoins = operations.filter(kind=Rejoin.name, state=Operation.State.DONE)
         return {
             **result,
             "site": status,
@@ -43,6 +48,8 @@ class StandbyPage(PollingPage):
             "clock_skew_s": round(abs(status.progress.clock_skew_s)),
             "behind": [(queue, describe_lag_reason(queue)) for queue in status.progress.behind],
             "rollback_vhost": ROLLBACK_VHOST,
+            "rehearsals": list(operations.filter(kind=Rehearse.name).select_related("created_by")[:1]),
+            "stranded_backups": list(self.cluster.backups.filter(operation__in=rejoins)),
         }
 
 
@@ -88,6 +95,14 @@ class PromoteView(TypedConfirmationView):
     kind = Promote()
     inputs = ("force", "skip_wait")
     has_live_preview = True
+
+
+class RejoinView(TypedConfirmationView):
+    kind = Rejoin()
+
+
+class RehearseView(SiteOperationView):
+    kind = Rehearse()
 
 
 class MaxLagView(SiteOperationView):
