@@ -780,4 +780,6 @@ def test_a_stream_fails_over(db: None, target_cluster: tuple[str, dict[str, Any]
 
 
 def test_each_operation_has_an_example() -> None:
-    assert {kind for kinds in EXAMPLES for kind in kinds} == OPERATION_TYPES.keys()
+    """The operations on a standby site need two embedded clusters, and are tested in tests/cluster."""
+    expected = {name for name, kind in OPERATION_TYPES.items() if kind.required_capability != "standby"}
+    assert {kind for kinds in EXAMPLES for kind in kinds} == expected

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
-from brokers.adapters.interfaces.standby import LaggingQueue, SiteStatus
+from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite, SiteStatus
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import gettext as _
 from brokers.utils.translatable import gettext_noop
@@ -24,6 +24,11 @@ def status_as_json(status: SiteStatus) -> dict[str, Any]:
     values = asdict(status)
     progress = values.pop("progress")
     return values | progress
+
+
+def describe_site(site: OtherSite) -> str:
+    """Return the name and an address of a site. By default, both sites have the same name."""
+    return f"{site.name} ({site.addresses[0]})" if site.addresses else site.name
 
 
 def describe_lag_reason(queue: LaggingQueue) -> str:

@@ -57,7 +57,7 @@ class SiteOperationView(OperationView):
 
 
 class TypedConfirmationView(SiteOperationView):
-    """The user must type the name of the site, because the consoles of the two sites look the same."""
+    """A dialog in which the user must type the cluster's name, and give a reason."""
 
     def confirmation_text(self, form: QueryDict) -> str:
         return get_state(self.cluster).cluster_name or self.cluster.name

@@ -70,6 +70,12 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "restore-queue": HELLO,
     "import-messages": {**HELLO, "upload": "expired"},
     "adopt-backups": {"backups": ["lost"]},
+    "standby-invite": {"max_lag": 5, "addresses": ["east.example.org:25672"]},
+    "standby-follow": {"invitation": "canary-2"},
+    "standby-switchover": {},
+    "standby-promote": {"force": True},
+    "standby-max-lag": {"max_lag": None},
+    "standby-detach": {},
 }  # fmt: skip
 
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.adapters.types import (
     ClusterUpdate,
     LeaderChange,
@@ -19,11 +20,13 @@ from brokers.adapters.types import (
     Queue,
     QueueKey,
     Replica,
+    SiteRole,
 )
 from tests.console.fakes.administration import FakeAdministration
 from tests.console.fakes.clients import FakeClients
 from tests.console.fakes.messages import FakeMessages
 from tests.console.fakes.nodes import FakeNodes
+from tests.console.fakes.standby import FakeStandby
 from tests.console.fakes.topology import FakeTopology
 from tests.console.fakes.traffic_control import FakeTrafficControl
 
@@ -72,6 +75,7 @@ class FakeCluster(Cluster):
         self._clients = FakeClients(self._check_available)
         self._topology = FakeTopology(self, self._check_available)
         self._traffic_control = FakeTrafficControl(self)
+        self._standby = FakeStandby(self._check_available)
         self._messages = FakeMessages(self)
         self._administration = FakeAdministration(self, self._check_available)
         self._node_control = FakeNodes(self, self._check_available)
@@ -88,6 +92,7 @@ class FakeCluster(Cluster):
             queues=tuple(self.queues.values()),
             cluster_name=self.name,
             answered_by="node1",
+            site_role=self.site_role(),
             health=self.health_report,
         )
 
@@ -122,6 +127,12 @@ class FakeCluster(Cluster):
 
     def traffic_control(self) -> FakeTrafficControl:
         return self._traffic_control
+
+    def site_role(self) -> SiteRole:
+        return self._standby.current.role
+
+    def standby(self) -> FakeStandby:
+        return self._standby
 
     def messages(self) -> FakeMessages:
         return self._messages
@@ -160,6 +171,10 @@ class FakeCluster(Cluster):
         del self.queues[key]
         self._notify_watchers(ClusterUpdate(removed_queues=(key,)))
 
+    def set_site(self, status: SiteStatus) -> None:
+        self._standby.current = status
+        self._notify_watchers(self.snapshot())
+
     def set_unavailable(self, reason: str | None) -> None:
         """Make the cluster unavailable, or available again if ``reason`` is None."""
         self.unavailable_reason = reason
@@ -170,6 +185,7 @@ class FakeCluster(Cluster):
             raise ClusterUnavailable(self.unavailable_reason)
 
     def _notify_watchers(self, change: ClusterUpdate) -> None:
+        change = replace(change, site_role=self.site_role())
         with self._lock:
             for loop, changes in self._watchers:
                 loop.call_soon_threadsafe(changes.put_nowait, change)

@@ -46,6 +46,11 @@ COLLECTOR_METRICS = (
     "backup_unverified",
     "backups_damaged",
     "dead_letters",
+    "site_blocked",
+    "site_rolled_back_queues",
+    "standby_connected",
+    "standby_promotable",
+    "standby_recovery_point",
 )
 RABBITMQ_OVERVIEW = (
     "rabbitmq_identity_info", "rabbitmq_build_info", "rabbitmq_queue_messages_ready",

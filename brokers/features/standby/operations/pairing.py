@@ -12,6 +12,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.standby import MIN_MAX_LAG_S
 from brokers.features.standby.operations.base import SiteOperation, require_other_site, require_primary
+from brokers.features.standby.status import describe_site
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report, current_secret
 from brokers.framework.operations.parameters import Length, LongSecret, Name, Parameters
 from brokers.utils.formatting import duration
@@ -67,7 +68,9 @@ class InviteStandby(SiteOperation[PairingParameters]):
         require_primary(status)
         warnings = [_("Anyone who has the invitation can copy all messages and users. Send it securely.")]
         if status.other_site is not None:
-            warnings.append(_("Its first use replaces the current standby, %s.") % status.other_site.name)
+            warnings.append(
+                _("Its first use replaces the current standby, %s.") % describe_site(status.other_site)
+            )
         lines = (_("A one-time invitation is created and shown once."), _describe_max_lag(params.max_lag))
         return Plan(lines, tuple(warnings), params=params)
 
@@ -112,7 +115,7 @@ class FollowPrimary(SiteOperation[FollowParameters]):
             raise RequestRejected(_("The request contains no invitation. Nothing was changed."))
         standby = cluster.standby()
         standby.follow(current_secret().strip(), params.max_lag, params.addresses)
-        return {"primary": require_other_site(standby.status()).name}
+        return {"primary": describe_site(require_other_site(standby.status()))}
 
     def verify_result(
         self, cluster: Cluster, params: FollowParameters, result: Mapping[str, Any]
@@ -171,7 +174,9 @@ class DetachStandby(SiteOperation[Parameters]):
         status = cluster.standby().status()
         other = require_other_site(status)
         require_primary(status)
-        line = _("The replication to %s ends, and its credential and the lag limit are removed.") % other.name
+        line = _(
+            "The replication to %s ends, and its credential and the lag limit are removed."
+        ) % describe_site(other)
         warning = _("The other site retains its messages. If it is promoted, nothing will fence this site.")
         return Plan((line,), (warning,), {"other_site": other.name}, params)
 

@@ -13,7 +13,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.features.standby.operations.base import SiteOperation, require_other_site
-from brokers.features.standby.status import describe_lag
+from brokers.features.standby.status import describe_lag, describe_site
 from brokers.framework.operations.base import BackgroundOperation, Job, Plan, PreconditionFailed, Step
 from brokers.framework.operations.parameters import Internal, Parameters
 from brokers.utils.formatting import duration
@@ -71,7 +71,6 @@ class Switchover(RoleChange[EpochParameters]):
     name: ClassVar[str] = "standby-switchover"
     title = gettext_lazy("Switch over")
     parameter_model = EpochParameters
-    success_message = gettext_noop("Switched over. %(primary)s is now the primary, in epoch %(epoch)s.")
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: EpochParameters) -> Plan[EpochParameters]:
         status = cluster.standby().status()
@@ -85,18 +84,20 @@ class Switchover(RoleChange[EpochParameters]):
                         "%s is unreachable, and a switchover needs both sites. If the primary is lost, promote "
                         "the standby."
                     )
-                    % other.name
+                    % describe_site(other)
                 )
             if not status.promotable:
                 raise PreconditionFailed(_not_promotable(status))
         is_standby = status.role == "standby"
-        old, new = (other.name, status.name) if is_standby else (status.name, other.name)
         lines = (
-            _("%s stops its deliveries, waits briefly for acks, and disconnects its clients.") % old,
-            _("%(new)s becomes the primary once it has every message, and %(old)s becomes its standby.")
-            % {"old": old, "new": new},
+            _("The primary stops its deliveries, waits briefly for acks, and disconnects its clients."),
+            _("This site becomes the primary once it has every message, and %s becomes its standby.")
+            % describe_site(other)
+            if is_standby
+            else _("%s becomes the primary once it has every message, and this site becomes its standby.")
+            % describe_site(other),
         )
-        warnings = [_("Clients must be able to connect to %s.") % new]
+        warnings = [_("Clients must be able to connect to the new primary.")]
         if is_standby:  # Only the primary knows their number.
             warnings.append(_("The primary's transient queues are not replicated. Their messages are lost."))
         elif status.transient_queues:
@@ -119,8 +120,7 @@ class Switchover(RoleChange[EpochParameters]):
             status, elapsed_s = standby.status(), time.time() - started_at
             other = require_other_site(status)
             if status.epoch > job.params.epoch:
-                primary = status.name if status.role == "primary" else other.name
-                return {"primary": primary, "epoch": status.epoch}
+                return {"role": status.role, "epoch": status.epoch}
             if (
                 _primary_role(status) == "primary"
                 and other.epoch == status.epoch
@@ -144,6 +144,11 @@ class Switchover(RoleChange[EpochParameters]):
             yield _("The epoch has ended, but the sites are not a primary and its standby. Check both sites.")
         elif status.role == "primary" and not status.is_active:
             yield _("This site does not serve clients.")
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        if result["role"] == "primary":
+            return _("Switched over. This site is now the primary, in epoch %s.") % result["epoch"]
+        return _("Switched over. This site is now the standby, in epoch %s.") % result["epoch"]
 
 
 class Promote(RoleChange[PromoteParameters]):
@@ -169,8 +174,7 @@ class Promote(RoleChange[PromoteParameters]):
                 join_texts(" ", (_not_promotable(status), *_queues_behind(status), advice))
             )
         lines = [
-            _("%s becomes the primary without the other site, which is fenced at first contact.")
-            % status.name,
+            _("This site becomes the primary without the other site, which is fenced at first contact."),
             _(
                 "All messages are marked as redelivered. Recently acknowledged messages can be delivered again."
             ),

@@ -1,0 +1,1 @@
+"""Tests of the operator's interface to a standby site."""

@@ -1,0 +1,237 @@
+"""The plans, the page and the alerts of a pair of sites, and the read-only console of a standby."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+import pytest
+from django.test import Client
+from django.urls import reverse
+from django.utils import timezone
+
+from brokers.adapters.interfaces.standby import ROLLBACK_VHOST, LaggingQueue, SiteStatus
+from brokers.embedded.engine.control.site_rows import ReplicationProgress
+from brokers.features.standby.operations import promotion
+from brokers.framework.live.page import Renderer
+from brokers.framework.live.watcher import get_state
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.base import Plan
+from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.ui.base import resolve_live_page
+from brokers.management.common import format_plan
+from brokers.models import Cluster, Operation
+from monitoring.alerts.metrics import read_snapshots
+from monitoring.alerts.rules.defaults import BUILTIN_RULES
+from monitoring.alerts.rules.evaluate import OpenAlerts, evaluate
+from mqconsole.accounts.models import User
+from mqconsole.audit.models import Event
+from tests.console.dialogs import confirm
+from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.standby import INVITATION, UNPAIRED, other_site, standby_site
+from tests.timeouts import until
+
+COPYING: Final = ReplicationProgress(
+    3, 1, (LaggingQueue("/", "<b>big", "copying", 1000, 5000),), promotion_blocker="the first sync is running"
+)
+LOST: Final = other_site(is_connected=False, last_contact_s=42.0)
+PRIMARY: Final = standby_site(role="primary", is_active=True, other_site=other_site(role="standby"))
+FENCED: Final = standby_site(role="fenced", other_site=other_site(epoch=2), recovery_point_s=None)
+SITE_RULES: Final = {slug for slug in BUILTIN_RULES if slug.startswith(("standby-", "site-", "primary-"))}
+
+pytestmark = pytest.mark.usefixtures("row")
+
+
+@pytest.fixture
+def admin(login_as: Callable[[str], Client]) -> Client:
+    return login_as("admin")
+
+
+def plan_of(row: Cluster, name: str, /, **params: Any) -> Plan:
+    kind = OPERATION_TYPES[name]
+    return kind.plan(row, row.adapter(), parse_parameters(kind, params))
+
+
+def run(row: Cluster, name: str) -> Operation:
+    operation = runner.plan_and_confirm(OPERATION_TYPES[name], row, {})
+    worker.run_to_completion(operation)
+    return operation
+
+
+def stored_text() -> str:
+    return str([*Operation.objects.values(), *Event.objects.values()])
+
+
+def test_promotion_states_the_loss_and_the_risk_of_two_active_sites(row: Cluster, fake: FakeCluster) -> None:
+    fake.set_site(standby_site(other_site=LOST, recovery_point_s=42.0))
+    text = format_plan(plan_of(row, "standby-promote"))
+    assert "in the last 42 s may be lost" in text
+    assert "Two active sites are possible" in text
+
+    fake.set_site(standby_site(other_site=LOST, max_lag_s=10.0, promotion_wait_s=7.0))
+    text = format_plan(plan_of(row, "standby-promote"))
+    assert ("waits 7 s" in text, "Two active sites" in text) == (True, False)
+    assert "Two active sites" in format_plan(plan_of(row, "standby-promote", skip_wait=True))
+
+
+def test_incomplete_standby_is_promoted_only_by_force(row: Cluster, fake: FakeCluster) -> None:
+    fake.set_site(standby_site(promotable=False, recovery_point_s=None, progress=COPYING))
+    refusal = plan_of(row, "standby-promote").refusal
+    assert "the first sync is running" in refusal
+    assert "copying 1,000/5,000" in refusal
+    forced = plan_of(row, "standby-promote", force=True)
+    assert not forced.refusal
+    assert "Any message may be missing" in format_plan(forced)
+    assert "<b>big" in format_plan(forced)
+
+
+@pytest.mark.parametrize(
+    ("site", "name", "refusal"),
+    [
+        (UNPAIRED, "standby-switchover", "has no standby"),
+        (UNPAIRED, "standby-follow", "Only an empty cluster"),
+        (PRIMARY, "standby-promote", "not a standby"),
+        (standby_site(other_site=LOST), "standby-switchover", "west (10.1.0.1:25672) is unreachable"),
+        (standby_site(promotable=False), "standby-switchover", "not promotable"),
+        (FENCED, "standby-switchover", "must rejoin"),
+        (standby_site(), "standby-invite", "not the primary"),
+        (standby_site(), "standby-max-lag", "not the primary"),
+        (standby_site(), "standby-detach", "not the primary"),
+    ],
+)
+def test_plan_is_refused(row: Cluster, fake: FakeCluster, site: SiteStatus, name: str, refusal: str) -> None:
+    fake.set_site(site)
+    assert refusal in plan_of(row, name).refusal
+
+
+def test_switchover_warns_about_transient_queues(row: Cluster, fake: FakeCluster) -> None:
+    fake.set_site(replace(PRIMARY, transient_queues=2))
+    assert "2 transient queues are not replicated" in format_plan(plan_of(row, "standby-switchover"))
+
+
+def test_canceled_switchover_fails(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(promotion, "STALE_ROLE_S", 0.0)
+    fake.set_site(PRIMARY)
+    operation = run(row, "standby-switchover")
+    assert (operation.state, "canceled the switchover" in operation.error) == ("failed", True)
+    assert fake.standby().calls == [("switch_over", 1)]
+
+
+def test_forced_promotion_is_not_reported_as_a_switchover(
+    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(promotion.Switchover, "verify_timeout_s", 0.0)
+    fake.set_site(PRIMARY)
+    fake.standby().after_command = replace(FENCED, epoch=2)
+    assert run(row, "standby-switchover").state == "failed"
+
+
+def test_invitation_is_shown_once_and_never_stored(admin: Client, fake: FakeCluster) -> None:
+    form = {"max_lag": "5", "addresses": "a:1, b:2", "request": "a click"}
+    url = reverse("standby-invite", args=("local",))
+    assert INVITATION in confirm(admin, url, form).text
+    assert fake.standby().calls == [("invite", 5.0, ["a:1", "b:2"])]
+    assert INVITATION not in confirm(admin, url, form, follow=True).text
+    assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
+
+
+def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -> None:
+    fake.queues.clear()
+    fake.standby().after_command = standby_site()
+    invitation = INVITATION * 100
+    confirm(admin, reverse("standby-follow", args=("local",)), {"invitation": invitation})
+    assert fake.standby().calls == [("follow", invitation)]
+    assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
+
+
+@pytest.mark.parametrize(
+    ("site", "actions", "text"),
+    [
+        (UNPAIRED, {"invite", "follow"}, "This cluster has no standby"),
+        (PRIMARY, {"invite", "max-lag", "detach", "switchover"}, "replicates to the other site"),
+        (standby_site(progress=COPYING), {"promote", "switchover"}, "&lt;b&gt;big"),
+        (standby_site(other_site=LOST, rolled_back_queues=2), {"promote", "switchover"}, ROLLBACK_VHOST),
+        (FENCED, set(), "not replicating"),
+    ],
+)
+def test_page_offers_the_actions_of_the_role(
+    admin: Client, fake: FakeCluster, site: SiteStatus, actions: set[str], text: str
+) -> None:
+    fake.set_site(site)
+    page = admin.get(reverse("standby", args=("local",))).text
+    names = ("invite", "follow", "max-lag", "detach", "switchover", "promote")
+    assert {name for name in names if f"/standby/{name}/" in page} == actions
+    assert text in page
+
+
+def test_banner_follows_the_role(admin: Client, row: Cluster, fake: FakeCluster) -> None:
+    url, banner = reverse("queues", args=("local",)), "This site is a standby."
+    renderer = Renderer(resolve_live_page(url, User.objects.get()))
+    assert banner not in "".join(renderer.render_all())
+    fake.set_site(standby_site())
+    until(lambda: get_state(row).site_role == "standby", "the watcher has the new role")
+    assert banner in "".join(renderer.render_changes())
+    assert banner in admin.get(reverse("queue-messages", args=("local", "/", "hello"))).text
+
+
+@pytest.mark.parametrize(
+    ("name", "params", "is_refused"),
+    [
+        ("purge", {"queues": [["/", "hello"]]}, True),
+        ("publish", {"vhost": "/", "routing_key": "hello", "payload": "x"}, True),
+        ("pause-queue", {"queues": [["/", "hello"]]}, True),
+        ("redrive", {"vhost": "/", "name": "hello"}, True),
+        ("declare-exchange", {"vhost": "/", "name": "news", "type": "topic"}, True),
+        ("delete-broker-user", {"user": "guest"}, True),
+        ("start-demo", {}, True),
+        ("delete-queue", {"queues": [["/", "hello"], [ROLLBACK_VHOST, "old"]]}, True),
+        ("delete-queue", {"queues": [[ROLLBACK_VHOST, "old"]]}, False),
+        ("failover", {"vhost": "/", "name": "hello"}, False),
+        ("drain", {"node": "node1"}, False),
+    ],
+)
+def test_standby_refuses_changes_of_replicated_data(
+    row: Cluster, fake: FakeCluster, name: str, params: dict[str, Any], is_refused: bool
+) -> None:
+    fake.put(queue("old", vhost=ROLLBACK_VHOST))
+    fake.set_site(standby_site())
+    assert ("read-only" in plan_of(row, name, **params).refusal) == is_refused
+
+
+def verdicts(row: Cluster, slug: str, firing: tuple[str, ...] = ()) -> list[bool | None]:
+    snapshot = read_snapshots([row], timezone.now(), poll_directly=True)[row.pk]
+    findings = evaluate(BUILTIN_RULES[slug].rule, snapshot, OpenAlerts(firing), lambda rule, names: {})
+    return [finding.is_met for finding in findings]
+
+
+@pytest.mark.parametrize(
+    ("site", "expected"),
+    [
+        (UNPAIRED, set()),
+        (PRIMARY, set()),
+        (standby_site(), set()),
+        (standby_site(recovery_point_s=45.0), {"standby-lagging"}),
+        (standby_site(recovery_point_s=45.0, other_site=LOST), {"standby-disconnected"}),
+        (replace(PRIMARY, promotable=False), {"standby-not-promotable"}),
+        (replace(PRIMARY, is_active=False), {"primary-blocked"}),
+        (standby_site(rolled_back_queues=1), {"primary-rolled-back"}),
+        (FENCED, {"site-fenced"}),
+    ],
+)
+def test_alerts(row: Cluster, fake: FakeCluster, site: SiteStatus, expected: set[str]) -> None:
+    fake.set_site(site)
+    assert {slug for slug in SITE_RULES if any(verdicts(row, slug))} == expected
+
+
+@pytest.mark.parametrize("slug", sorted(SITE_RULES))
+def test_alerts_resolve_after_the_standby_is_detached(row: Cluster, slug: str) -> None:
+    assert verdicts(row, slug, firing=("",)) == [False]
+
+
+def test_standby_alerts_on_its_replicas_but_not_on_its_backlog(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(queue("hello", ready=50, messages=50, consumers=0), queue("orders", leader=None))
+    assert verdicts(row, "queue-without-consumers") == [True]
+    fake.set_site(standby_site())
+    assert verdicts(row, "queue-without-consumers") == []
+    assert verdicts(row, "queue-without-leader") == [True]
