@@ -239,6 +239,7 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
 
     name: ClassVar[str] = "demo-standby"
     title = gettext_lazy("Lose the primary")
+    required_capability = "standby"
     unit: ClassVar[str] = ""
 
     def plan(

@@ -76,6 +76,9 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "standby-promote": {"force": True},
     "standby-max-lag": {"max_lag": None},
     "standby-detach": {},
+    "standby-rejoin": {},
+    "standby-rehearse": {},
+    "demo-standby": {},
 }  # fmt: skip
 
 

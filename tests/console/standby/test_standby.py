@@ -75,6 +75,20 @@ def test_promotion_states_the_loss_and_the_risk_of_two_active_sites(row: Cluster
     assert "Two active sites" in format_plan(plan_of(row, "standby-promote", skip_wait=True))
 
 
+def test_page_offers_the_rejoin_and_shows_the_last_rehearsal(
+    row: Cluster, fake: FakeCluster, admin: Client
+) -> None:
+    for step in ("an earlier result", "the latest result"):
+        row.operations.create(kind="standby-rehearse", state=Operation.State.DONE, step=step)
+    fake.set_site(FENCED)
+    page = admin.get(reverse("standby", args=[row.slug])).content.decode()
+    assert ("the latest result" in page, "an earlier result" in page) == (True, False)
+    assert ("standby/rejoin/" in page, "standby/rehearse/" in page) == (True, False)
+    assert (
+        "No messages are stranded" in admin.get(reverse("standby-rejoin", args=[row.slug])).content.decode()
+    )
+
+
 def test_incomplete_standby_is_promoted_only_by_force(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(standby_site(promotable=False, recovery_point_s=None, progress=COPYING))
     refusal = plan_of(row, "standby-promote").refusal
