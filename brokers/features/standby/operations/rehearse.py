@@ -138,7 +138,7 @@ def _promotable_status(cluster: Cluster) -> SiteStatus:
     if status.role != "standby":
         raise PreconditionFailed(_("A rehearsal runs on the standby. This site is: %s.") % status.role)
     if not status.promotable:
-        raise PreconditionFailed(_("The standby is not promotable: %s") % status.progress.promotion_blocker)
+        raise PreconditionFailed(_("The standby is not promotable: %s.") % status.progress.promotion_blocker)
     return status
 
 

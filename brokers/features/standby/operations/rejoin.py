@@ -164,7 +164,10 @@ def _save_stranded(cluster: Cluster, job: Job[RejoinParameters]) -> Generator[St
             "first_positions": [*positions.values()],
         }
     )
-    result = yield from BackUp().steps(cluster, Job(job.pk, params))
+    # The backup records its progress in its own rows, so its cursor is not needed.
+    result = yield from map_yields(
+        BackUp().steps(cluster, Job(job.pk, params)), lambda step: replace(step, cursor={})
+    )
     refuse_if(join_texts(" ", BackUp().verify_result(cluster, params, result)))
     return int(result["messages"])
 
