@@ -24,7 +24,7 @@ from brokers.embedded.supervisor.forced_recovery import new_report
 from brokers.features.standby.operations.pairing import DetachStandby, FollowPrimary, InviteStandby, SetMaxLag
 from brokers.features.standby.operations.promotion import Promote, Switchover
 from brokers.features.standby.operations.rehearse import Rehearse
-from brokers.features.standby.operations.rejoin import Rejoin, may_be_fenced_soon
+from brokers.features.standby.operations.rejoin import Rejoin, temporary_obstacle
 from brokers.features.standby.status import describe_lag, status_as_json
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, Plan, refuse_if, with_secret
@@ -45,7 +45,7 @@ from brokers.utils.formatting import duration
 POLL_INTERVAL_S: Final = 0.5
 PROGRESS_INTERVAL_S: Final = 2.0
 CONTACT_TIMEOUT_S: Final = 15.0
-"""Time for which ``rejoin`` waits for a restarted primary to learn that the other site was promoted."""
+"""Time for which ``rejoin`` waits for a restarted primary to learn of the promotion and to elect its leaders."""
 REPORT_TIMEOUT_S: Final = 2.0
 
 
@@ -125,8 +125,8 @@ class Command(BaseCommand):
 
     def handle_rejoin(self) -> None:
         deadline = time.monotonic() + CONTACT_TIMEOUT_S
-        while may_be_fenced_soon(self.cluster.standby().status()) and time.monotonic() < deadline:
-            self.show_progress("Waiting for contact with the other site")
+        while (obstacle := temporary_obstacle(self.cluster)) and time.monotonic() < deadline:
+            self.show_progress(f"Waiting: {obstacle}")
             time.sleep(POLL_INTERVAL_S)
         operation = self.run_stored_operation(Rejoin(), asks=True)
         if operation is None or self.options["json"]:

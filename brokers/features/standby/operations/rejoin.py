@@ -131,13 +131,24 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         }
 
 
-def may_be_fenced_soon(status: SiteStatus) -> bool:
+def temporary_obstacle(cluster: Cluster) -> str:
+    """Return why a site that has just started cannot plan its rejoin yet, or an empty string."""
+    try:
+        status = cluster.standby().status()
+        if status.role == "fenced":
+            cluster.standby().stranded()
+    except RETRYABLE_ERRORS as error:
+        return str(error)
+    return _("no contact") if _may_be_fenced_soon(status) else ""
+
+
+def _may_be_fenced_soon(status: SiteStatus) -> bool:
     """Return whether a primary has no contact with the other site, which may therefore have been promoted."""
     return status.role == "primary" and status.other_site is not None and not status.other_site.is_connected
 
 
 def _refusal(status: SiteStatus) -> str:
-    if status.other_site is not None and may_be_fenced_soon(status):
+    if status.other_site is not None and _may_be_fenced_soon(status):
         return _(
             "This site still acts as the primary, because it has no contact with the other site (%s). Restore "
             "the connection between the sites. If the other site was promoted, this one then stops serving and "
