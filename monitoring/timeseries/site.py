@@ -18,7 +18,7 @@ def site_metrics(cluster: Cluster) -> dict[str, float]:
         return {}
     try:
         status = adapter.standby().status()
-    except ClusterError as error:  # Other alerts report a cluster that is unreachable or has no quorum.
+    except ClusterError as error:  # Another alert reports a cluster that is unreachable.
         logger.debug("Cannot read the site status of cluster %s: %s", cluster, error)
         return {}
     values = {metric.name.removesuffix("_seconds"): metric.value(status) for metric in SITE_METRICS}

@@ -184,7 +184,7 @@ class Cluster(ABC):
         raise RequestRejected(self.unsupported_capabilities["control_traffic"])
 
     def site_role(self) -> SiteRole:
-        """Return the role in a pair of sites. Unlike ``Standby.status``, this needs no quorum."""
+        """Return the role in a pair of sites. This is cheaper than ``Standby.status``."""
         return "primary"
 
     def standby(self) -> Standby:

@@ -95,6 +95,9 @@ def test_incomplete_standby_is_promoted_only_by_force(row: Cluster, fake: FakeCl
         (standby_site(other_site=LOST), "standby-switchover", "west (10.1.0.1:25672) is unreachable"),
         (standby_site(promotable=False), "standby-switchover", "not promotable"),
         (FENCED, "standby-switchover", "must rejoin"),
+        (FENCED, "standby-promote", "This site lacks those messages"),
+        (standby_site(role="demoted"), "standby-promote", "use the force option"),
+        (standby_site(), "standby-follow", "already belongs"),
         (standby_site(), "standby-invite", "not the primary"),
         (standby_site(), "standby-max-lag", "not the primary"),
         (standby_site(), "standby-detach", "not the primary"),
@@ -127,6 +130,12 @@ def test_forced_promotion_is_not_reported_as_a_switchover(
     assert run(row, "standby-switchover").state == "failed"
 
 
+def test_waiting_promotion_can_be_joined(row: Cluster, fake: FakeCluster) -> None:
+    fake.set_site(standby_site(role="promoting", epoch=2, promotion_wait_s=5.0))
+    fake.standby().after_command = replace(PRIMARY, epoch=2)
+    assert run(row, "standby-promote").state == "done"
+
+
 def test_invitation_is_shown_once_and_never_stored(admin: Client, fake: FakeCluster) -> None:
     form = {"max_lag": "5", "addresses": "a:1, b:2", "request": "a click"}
     url = reverse("standby-invite", args=("local",))
@@ -152,7 +161,7 @@ def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -
         (PRIMARY, {"invite", "max-lag", "detach", "switchover"}, "replicates to the other site"),
         (standby_site(progress=COPYING), {"promote", "switchover"}, "&lt;b&gt;big"),
         (standby_site(other_site=LOST, rolled_back_queues=2), {"promote", "switchover"}, ROLLBACK_VHOST),
-        (FENCED, set(), "not replicating"),
+        (FENCED, {"promote"}, "not replicating"),
     ],
 )
 def test_page_offers_the_actions_of_the_role(
@@ -214,7 +223,8 @@ def verdicts(row: Cluster, slug: str, firing: tuple[str, ...] = ()) -> list[bool
         (standby_site(recovery_point_s=45.0), {"standby-lagging"}),
         (standby_site(recovery_point_s=45.0, other_site=LOST), {"standby-disconnected"}),
         (replace(PRIMARY, promotable=False), {"standby-not-promotable"}),
-        (replace(PRIMARY, is_active=False), {"primary-blocked"}),
+        (replace(PRIMARY, is_active=False, is_lag_enforced=True), {"primary-blocked"}),
+        (replace(UNPAIRED, is_active=False), set()),
         (standby_site(rolled_back_queues=1), {"primary-rolled-back"}),
         (FENCED, {"site-fenced"}),
     ],

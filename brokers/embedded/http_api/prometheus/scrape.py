@@ -7,7 +7,6 @@ counts each object once. Samples have no node label: dashboards join on ``rabbit
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Set
-from contextlib import suppress
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -15,7 +14,6 @@ from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import Exchange
 from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
-from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue, parse_row
 from brokers.embedded.engine.control.traffic_rows import exchange_statistics
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
@@ -72,8 +70,6 @@ class NodeExporter(Exporter):
         super().__init__(exposition, snapshot["cluster"]["name"], snapshot["cluster"]["id"])
         self._gateway = gateway
         self._vhosts = vhosts
-        self._site_role = snapshot["site_role"]
-        self._has_quorum = snapshot["metadata"].get("state") == "running"
         nodes = {row["name"]: parse_row(Node, row) for row in snapshot["nodes"]}
         self._node = nodes.pop(gateway.node)
         self._peers = [peer for peer in nodes.values() if not peer.joining]
@@ -109,14 +105,9 @@ class NodeExporter(Exporter):
         self._exposition.add(CONSOLE_PREFIX, EXTRA_METRICS, self._nodes())
         self._exposition.add(RABBITMQ_PREFIX, [_UNREACHABLE_PEERS], [(self._peers, {})])
         self._exposition.add("", [_PEER_LINK], [(peer, {"peer": peer.name}) for peer in self._peers])
-        self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(self._site_role, {})])
-        if self._has_quorum:
-            with suppress(
-                ControlError
-            ):  # The metadata leader answers. Its loss must not hide the other metrics.
-                self._exposition.add(
-                    CONSOLE_PREFIX, SITE_METRICS, [(self._gateway.call(api.StandbyStatus()), {})]
-                )
+        site = self._gateway.call(api.StandbyStatus())
+        self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(site.role, {})])
+        self._exposition.add(CONSOLE_PREFIX, SITE_METRICS, [(site, {})])
 
     def _version_labels(self, node: Node) -> Labels:
         return {"rabbitmq_version": RABBITMQ_VERSION, "product_version": node.version or ""}

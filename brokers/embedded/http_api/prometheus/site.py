@@ -27,7 +27,7 @@ SITE_METRICS: Final[tuple[ExportedMetric[SiteStatus], ...]] = (
     ExportedMetric(
         "site_blocked",
         "1 if the lag limit blocks this primary",
-        lambda status: status.role == "primary" and not status.is_active,
+        lambda status: status.role == "primary" and status.is_lag_enforced and not status.is_active,
     ),
     ExportedMetric(
         "site_rolled_back_queues",

@@ -165,7 +165,7 @@ def check_active_site(cluster: Gateway) -> Response:
     try:
         status = cluster.call(api.StandbyStatus())
     except ControlError:  # The error can name nodes and hosts, which anonymous clients must not learn.
-        return _failed("the role of this site is unknown, because its node is down or has no quorum")
+        return _failed("the role of this site is unknown, because the node does not respond")
     return _passed() if status.is_active else _failed("this site is not active", role=status.role)
 
 

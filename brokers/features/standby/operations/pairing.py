@@ -96,7 +96,9 @@ class FollowPrimary(SiteOperation[FollowParameters]):
     success_message = gettext_noop("This cluster is now the standby of %(primary)s.")
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: FollowParameters) -> Plan[FollowParameters]:
-        if cluster.snapshot().application_queues:
+        if cluster.standby().status().other_site is not None:
+            raise PreconditionFailed(_("This cluster already belongs to a pair of sites."))
+        if any(queue.replicated for queue in cluster.snapshot().application_queues):
             raise PreconditionFailed(
                 _("This cluster has queues. Only an empty cluster can become a standby.")
             )

@@ -166,20 +166,19 @@ class Promote(RoleChange[PromoteParameters]):
         self, row: models.Cluster, cluster: Cluster, params: PromoteParameters
     ) -> Plan[PromoteParameters]:
         status = cluster.standby().status()
-        if status.role not in ("standby", "promoting"):
+        if status.role in ("primary", "draining"):
             raise PreconditionFailed(_("This site is not a standby. Run this operation on the standby site."))
-        if status.role == "standby" and not status.promotable and not params.force:
+        obstacles = list(_promotion_obstacles(status))
+        if obstacles and status.role != "promoting" and not params.force:
             advice = _("To promote it anyway, use the force option.")
-            raise PreconditionFailed(
-                join_texts(" ", (_not_promotable(status), *_queues_behind(status), advice))
-            )
+            raise PreconditionFailed(join_texts(" ", (*obstacles, *_queues_behind(status), advice)))
         lines = [
             _("This site becomes the primary without the other site, which is fenced at first contact."),
             _(
                 "All messages are marked as redelivered. Recently acknowledged messages can be delivered again."
             ),
         ]
-        warnings = [*_possible_loss(status)]
+        warnings = [*_possible_loss(status), *obstacles, *_queues_behind(status)]
         wait_s = status.promotion_wait_s
         if wait_s is None or (params.skip_wait and wait_s):
             warnings.append(
@@ -195,11 +194,12 @@ class Promote(RoleChange[PromoteParameters]):
                 )
                 % duration(wait_s)
             )
-        if require_other_site(status).is_connected:
+        if require_other_site(status).is_connected and status.role == "standby":
             warnings.append(_("The primary is reachable. A switchover would lose no messages."))
         # The recovery point grows while the dialog is open, so it is not a part of the basis.
         basis = {"epoch": status.epoch, "promotable": status.promotable, "is_limited": wait_s is not None}
-        return Plan(tuple(lines), tuple(warnings), basis, params.replace(epoch=status.epoch))
+        epoch = status.epoch - (status.role == "promoting")  # A waiting promotion has already raised it.
+        return Plan(tuple(lines), tuple(warnings), basis, params.replace(epoch=epoch))
 
     def steps(self, cluster: Cluster, job: Job[PromoteParameters]) -> Generator[Step, None, dict[str, Any]]:
         standby, params = cluster.standby(), job.params
@@ -222,16 +222,24 @@ def _not_promotable(status: SiteStatus) -> str:
     return _("The standby is not promotable: %s.") % (status.progress.promotion_blocker or _("unknown"))
 
 
+def _promotion_obstacles(status: SiteStatus) -> Iterator[str]:
+    if status.role in ("fenced", "demoted"):
+        yield _(
+            "The other site may have served clients since this one stopped. This site lacks those messages."
+        )
+    elif not status.promotable:
+        yield _not_promotable(status)
+
+
 def _possible_loss(status: SiteStatus) -> Iterator[str]:
+    if status.role in ("fenced", "demoted"):
+        return
     if status.recovery_point_s is None:
         yield _("The recovery point is unknown. Any message may be missing.")
     else:
         yield _("Messages that the primary confirmed in the last %s may be lost.") % duration(
             status.recovery_point_s
         )
-    if not status.promotable and status.progress.promotion_blocker:
-        yield _not_promotable(status)
-    yield from _queues_behind(status)
 
 
 def _queues_behind(status: SiteStatus) -> Iterator[str]:
