@@ -69,6 +69,7 @@ PAGES: Final[Mapping[str, str]] = {
     "backups": "backups/",
     "backup-new": "backups/new/",
     "schedule": "backups/schedule/",
+    "standby": "standby/",
     "drills": "drills/",
     "alerts": "alerts/",
     "alerts-history": "alerts/history/",

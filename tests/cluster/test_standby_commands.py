@@ -121,6 +121,7 @@ def test_commands_pair_switch_over_and_promote(sites: tuple[Site, Site], db: Non
     assert promotion.parsed_details["reason"] == "a flood"
 
 
+@pytest.mark.extended
 def test_rest_api_pairs_limits_and_detaches(sites: tuple[Site, Site], db: None, settings: Any) -> None:
     east, west = sites
     owner = User.objects.create_superuser("ana")

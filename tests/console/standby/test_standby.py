@@ -66,7 +66,7 @@ def stored_text() -> str:
 def test_promotion_states_the_loss_and_the_risk_of_two_active_sites(row: Cluster, fake: FakeCluster) -> None:
     fake.set_site(standby_site(other_site=LOST, recovery_point_s=42.0))
     text = format_plan(plan_of(row, "standby-promote"))
-    assert "in the last 42 s may be lost" in text
+    assert "in the last 42 s, or still confirms, may be lost" in text
     assert "Two active sites are possible" in text
 
     fake.set_site(standby_site(other_site=LOST, max_lag_s=10.0, promotion_wait_s=7.0))
@@ -160,7 +160,7 @@ def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -
         (UNPAIRED, {"invite", "follow"}, "This cluster has no standby"),
         (PRIMARY, {"invite", "max-lag", "detach", "switchover"}, "replicates to the other site"),
         (standby_site(progress=COPYING), {"promote", "switchover"}, "&lt;b&gt;big"),
-        (standby_site(other_site=LOST, rolled_back_queues=2), {"promote", "switchover"}, ROLLBACK_VHOST),
+        (standby_site(other_site=LOST, rolled_back_queues=2), {"promote"}, ROLLBACK_VHOST),
         (FENCED, {"promote"}, "not replicating"),
     ],
 )

@@ -180,13 +180,15 @@ class Promote(RoleChange[PromoteParameters]):
         ]
         warnings = [*_possible_loss(status), *obstacles, *_queues_behind(status)]
         wait_s = status.promotion_wait_s
-        if wait_s is None or (params.skip_wait and wait_s):
+        if wait_s is None or params.skip_wait:
             warnings.append(
                 _(
                     "Two active sites are possible: if the former primary still runs and cannot reach this "
                     "site, it keeps serving its clients. Stop it, or block its clients, if you can."
                 )
             )
+        elif not wait_s:
+            lines.append(_("The lag limit has stopped the primary, so only one site can be active."))
         else:
             lines.append(
                 _(
@@ -237,9 +239,9 @@ def _possible_loss(status: SiteStatus) -> Iterator[str]:
     if status.recovery_point_s is None:
         yield _("The recovery point is unknown. Any message may be missing.")
     else:
-        yield _("Messages that the primary confirmed in the last %s may be lost.") % duration(
-            status.recovery_point_s
-        )
+        yield _(
+            "Messages that the primary confirmed in the last %s, or still confirms, may be lost."
+        ) % duration(status.recovery_point_s)
 
 
 def _queues_behind(status: SiteStatus) -> Iterator[str]:
