@@ -234,7 +234,9 @@ def generate_prometheus_metrics() -> Iterator[str]:
     yield from _metric_section(
         "Clusters", (CONSOLE_PREFIX, {"": (*clusters.AVAILABILITY_METRICS, *clusters.CLUSTER_METRICS)})
     )
-    yield from _metric_section("Standby site", (CONSOLE_PREFIX, {"": (site.ROLE_METRICS[0], *site.SITE_METRICS)}))
+    yield from _metric_section(
+        "Standby site", (CONSOLE_PREFIX, {"": (site.ROLE_METRICS[0], *site.SITE_METRICS)})
+    )
     yield from _metric_section(
         "Nodes",
         (RABBITMQ_PREFIX, nodes.NODE_FAMILIES),

@@ -128,7 +128,7 @@ def _refuse_on_standby(kind: OperationType[P], cluster: Cluster, params: P) -> N
     """Refuse a change of replicated data unless the site is the primary. Site-local virtual hosts are exempt."""
     if not kind.changes_replicated_data:
         return
-    vhosts = {vhost for vhost, _name in kind.queues(params)} or {getattr(params, "vhost", None)}
+    vhosts = {vhost for vhost, _name in kind.queues(params)} or {getattr(params, "vhost", "")}
     if not vhosts <= LOCAL_VHOSTS and cluster.site_role() != "primary":
         raise PreconditionFailed(
             _(
