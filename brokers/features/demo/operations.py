@@ -318,9 +318,7 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
 def _check_has_no_standby(cluster: Cluster) -> None:
     status = cluster.standby().status()
     if status.role != "primary" or status.other_site is not None:
-        raise PreconditionFailed(
-            _("This cluster already belongs to a pair of sites. Rehearse on its standby.")
-        )
+        raise PreconditionFailed(_("This cluster already belongs to a pair of sites."))
 
 
 def _shipping_gate(cluster: Cluster) -> DeliveryGate:

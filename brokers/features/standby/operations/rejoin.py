@@ -22,6 +22,7 @@ from brokers.features.backups.operations.verify import VerifyBackup, VerifyParam
 from brokers.features.backups.store import Store
 from brokers.features.standby.operations.base import SiteOperation
 from brokers.framework.operations.base import (
+    RETRYABLE_ERRORS,
     BackgroundOperation,
     Job,
     Plan,
@@ -139,7 +140,7 @@ def temporary_obstacle(cluster: Cluster) -> str:
             cluster.standby().stranded()
     except RETRYABLE_ERRORS as error:
         return str(error)
-    return _("no contact") if _may_be_fenced_soon(status) else ""
+    return _("no contact with the other site") if _may_be_fenced_soon(status) else ""
 
 
 def _may_be_fenced_soon(status: SiteStatus) -> bool:
