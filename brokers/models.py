@@ -141,7 +141,8 @@ class Cluster(models.Model):
         return (
             self.backups.filter(completed__isnull=False, partial=False, problem="", damage="")
             .exclude(name__in=Demo.objects.values("backup_name"))
-            .exclude(operation__kind__in=("restore-queue", "standby-rejoin"))
+            .exclude(operation__kind="restore-queue")
+            .exclude(name__contains=Backup.STRANDED_MARKER)
         )
 
     def queues(self) -> list[Queue]:
@@ -351,6 +352,9 @@ class BackupSchedule(models.Model):
 
 class Backup(models.Model):
     """A backup known to this console. Its contents are listed in its manifest in the store."""
+
+    STRANDED_MARKER = "-stranded-"
+    """In the name of a backup of stranded messages, so that the other site's console recognizes it too."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="backups")
     operation = models.OneToOneField(

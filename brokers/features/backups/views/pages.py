@@ -173,9 +173,11 @@ class RestoreView(BackupOperationView):
             existing_queues = get_state(self.cluster).queues.copy()
             rows = list(self.backup.queues.filter(delayed=False).defer("runs", "parts"))
             missing = [row.number for row in rows if row.key not in existing_queues]
-            is_partial = 0 < len(missing) < len(rows)
+            # Stranded messages are missing from existing queues too, and the active site's definitions are the newer ones.
+            is_stranded = Backup.STRANDED_MARKER in self.backup.name
+            is_partial = not is_stranded and 0 < len(missing) < len(rows)
             initial = {
-                "definitions": True,
+                "definitions": not is_stranded,
                 "scope": "some" if is_partial else "all",
                 "queues": missing if is_partial else [],
             }
