@@ -111,7 +111,10 @@ def problems(differences: dict[Difference, Step], entries: list[Entry]) -> list[
 
 
 def test_every_endpoint_matches_rabbitmq_or_is_documented(brokers: tuple[Broker, Broker]) -> None:
-    assert {endpoint_of(step) for step in (*SETUP, *READS, *TEARDOWN)} == set(map(endpoint_name, ROUTES))
+    shared = set(map(endpoint_name, ROUTES)) - {
+        "GET health/checks/active-site"
+    }  # RabbitMQ has no such check.
+    assert {endpoint_of(step) for step in (*SETUP, *READS, *TEARDOWN)} == shared
     entries = list(documented_entries())
     read_entries = [entry for entry in entries if all(name.startswith("GET ") for name in entry.endpoints)]
 

@@ -123,6 +123,9 @@ def test_management_api(target: Target) -> None:
                         target.send(target.management, step.method, path, mutate_body(random, body))
                     # Later steps depend on the valid values.
                     target.send(target.management, step.method, path, body)
+    active_site = "health/checks/active-site"  # The steps cover only the endpoints that RabbitMQ has too.
+    assert target.send(target.management, "GET", active_site).status_code == 200
+    reached.add(find_routes(ROUTES, split_path(active_site))["GET"][0])
     assert not [(route.method, route.segments) for route in ROUTES if route not in reached]
 
 
