@@ -20,7 +20,7 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.standby import temporary_site
 from brokers.features.standby.operations import rehearse
-from brokers.features.standby.operations.rejoin import Rejoin
+from brokers.features.standby.operations.rejoin import Rejoin, RejoinParameters
 from brokers.framework.operations import runner, worker
 from brokers.models import Backup, Operation
 from brokers.models import Cluster as ClusterRow
@@ -180,7 +180,8 @@ def test_a_rejoin_resumes_after_every_step_and_discards_nothing_without_a_verifi
     second.cluster.kill(NODE)
     first.publish("orders", range(20, 27))
     until(
-        lambda: "no contact" in Rejoin().plan(row, first.adapter, {}).refusal, "the refusal explains the wait"
+        lambda: "no contact" in Rejoin().plan(row, first.adapter, RejoinParameters()).refusal,
+        "the refusal explains the wait",
     )
     first.cluster.kill(NODE)
     second.cluster.restart(NODE)

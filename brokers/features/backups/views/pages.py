@@ -173,7 +173,7 @@ class RestoreView(BackupOperationView):
             existing_queues = get_state(self.cluster).queues.copy()
             rows = list(self.backup.queues.filter(delayed=False).defer("runs", "parts"))
             missing = [row.number for row in rows if row.key not in existing_queues]
-            # Stranded messages are missing from existing queues too, and the active site's definitions are the newer ones.
+            # Existing queues also lack their stranded messages, and the active site has the newer definitions.
             is_stranded = Backup.STRANDED_MARKER in self.backup.name
             is_partial = not is_stranded and 0 < len(missing) < len(rows)
             initial = {

@@ -70,7 +70,9 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         if not stranded:
             return Plan((_("No messages are stranded on this site."), becomes_standby), (), basis, params)
         store = Store()
-        name = f"{row.slug}{models.Backup.STRANDED_MARKER}{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        name = (
+            f"{row.slug}{models.Backup.STRANDED_MARKER}{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        )
         counts = [f"{queue_name(queue.vhost, queue.name)}: {queue.messages:,}" for queue in stranded]
         lines = (
             _("The active site never received %(messages)s (%(queues)s).")
