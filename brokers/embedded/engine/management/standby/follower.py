@@ -44,6 +44,8 @@ ROUND_INTERVAL_S: Final = 0.1
 RETRY_DELAY_S: Final = 0.25
 MAX_POLL_BYTES: Final = 8 << 20
 """The entries that one node of the primary returns in a round. Its last entry may exceed this."""
+POLLS_PER_HEADROOM: Final = 64
+"""In a disk alarm, the free space is divided among this many polls, because it is measured far less often."""
 LARGE_DATA_BYTES: Final = 16 << 10
 """The event loop runs after the entries of a queue that exceed this."""
 MAX_CONCURRENT_COPIES: Final = 8
@@ -108,6 +110,8 @@ class Follower(SiteComponent):
         self._led_groups: dict[int, list[int]] = {}
         """The sources that each node of the primary leads."""
         self._recheck_at = self._committed_at = 0.0
+        self._live_nodes: list[int] = []
+        """This site's reachable nodes when all positions were last read."""
         self._stopped_since: float | None = None
         """The time at which a poll first found the primary stopped for a switchover."""
 
@@ -178,14 +182,14 @@ class Follower(SiteComponent):
             self._round + 1,
             self._round,
             self._is_complete,
-            self._is_acknowledged,
+            list(self._led_groups) if self._is_acknowledged else [],
             is_full,
             [
                 self._read_position(group)
                 for group in (self._targets if is_full else self._unsent & self._targets.keys())
             ],
             # The first poll only finds the queues.
-            0 if self._alarms.blocked or not self._definitions.version else MAX_POLL_BYTES,
+            self._max_poll_bytes() if self._definitions.version else 0,
             replace(self.progress, promotion_blocker=promotion_blocker(site, self._alarms.blocked)),
         )
         self._round += 1
@@ -204,6 +208,13 @@ class Follower(SiteComponent):
             for node in poll["nodes"]
         }
         return poll
+
+    def _max_poll_bytes(self) -> int:
+        """Continue in a disk alarm while there is room. The settlements that free the disk follow the messages."""
+        if not self._alarms.blocked:
+            return MAX_POLL_BYTES
+        share = self._alarms.headroom_in_alarm() / POLLS_PER_HEADROOM / max(1, len(self._led_groups))
+        return min(MAX_POLL_BYTES, int(share))
 
     def _cursor(self, group: int) -> Cursor | None:
         """Return how far the target has applied the log of ``group``, or None if it does not follow it."""
@@ -319,7 +330,9 @@ class Follower(SiteComponent):
         while not all(map(self._queues.leader_of, declared)) and self._scheduler.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(ROUND_INTERVAL_S / 10)
         unknown = self._targets.keys() - self._positions.keys()
-        if self._scheduler.now() >= self._recheck_at:
+        live_nodes = self._directory.live_nodes()
+        if self._scheduler.now() >= self._recheck_at or live_nodes != self._live_nodes:
+            self._live_nodes = live_nodes
             self._recheck_at, unknown = self._scheduler.now() + RECHECK_INTERVAL_S, set(self._targets)
             self._needs_full_poll = True  # The primary then forgets the positions of deleted queues.
         self._record_positions(
@@ -370,15 +383,15 @@ class Follower(SiteComponent):
 
     async def _retire_obsolete(self) -> bool:
         """Replace and delete queues in one step. Return False if a replacement must wait for another round."""
-        due = {
-            group: self._state.by_group[group]
-            for group, found in self._obsolete.items()
-            if found < self._round
-        }
+        # Only its leader can tell whether a queue has messages that the primary has lost.
+        positions = await self._standby_queues.append(
+            Append(group) for group, found in self._obsolete.items() if found < self._round
+        )
+        due = {group: self._state.by_group[group] for group in sorted(positions)}
         if not due.keys() >= set(self._staged.values()):
             return False
         if due:
-            rolled_back, sources = await self._find_rolled_back(due.values()), self._definitions.queues
+            rolled_back, sources = await self._find_rolled_back(positions), self._definitions.queues
             successors = {
                 old: (self._targets[group], sources[group].type) for group, old in self._staged.items()
             }
@@ -393,10 +406,9 @@ class Follower(SiteComponent):
                 raise conflict(f"cannot replace the standby's queues: {failures[0]}")
         return True
 
-    async def _find_rolled_back(self, queues: Iterable[QueueInfo]) -> set[int]:
-        """Return the groups of ``queues`` with unsettled messages that the primary has lost, not deleted."""
-        groups, sources = [queue.group for queue in queues], self._definitions.queues
-        positions = await self._standby_queues.append(map(Append, groups))
+    async def _find_rolled_back(self, positions: dict[int, api.StandbyPosition]) -> set[int]:
+        """Return the groups in ``positions`` with unsettled messages that the primary has lost, not deleted."""
+        sources = self._definitions.queues
         # A group below the next one that no longer exists was deleted on the primary.
         suspects = {
             group: cursor.group
@@ -426,7 +438,8 @@ class Follower(SiteComponent):
     # -- base snapshots -------------------------------------------------------------------------------
 
     def _start_copy(self, group: int) -> None:
-        if len(self._copies) < MAX_CONCURRENT_COPIES:
+        # Each attempt renews the primary's hold, which retains all later messages, even if its disk is low.
+        if len(self._copies) < MAX_CONCURRENT_COPIES and not self._alarms.blocked:
             source, position = self._definitions.queues[group], self._positions[group]
             copy = BaseSnapshotCopy(
                 source, position, self._link, self._standby_queues, lambda: self._alarms.blocked
@@ -513,7 +526,8 @@ class Follower(SiteComponent):
         if report.role != "demoted" or report.switchover == site.declined_switchover:
             self._stopped_since = None
         elif self._stopped_since is None:
-            self._stopped_since = self._scheduler.now()
+            # An idle queue may have been lost since its position was read.
+            self._stopped_since = self._recheck_at = self._scheduler.now()
         elif self._scheduler.now() - self._stopped_since > SWITCHOVER_TIMEOUT_S:
             await self._change_site(site, {"declined_switchover": report.switchover})
             raise conflict(
