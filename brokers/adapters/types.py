@@ -12,6 +12,7 @@ from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGa
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
 from brokers.embedded.engine.control.rows import Node as Node
 from brokers.embedded.engine.control.rows import Replica as Replica
+from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
 
 Capability = Literal[
@@ -38,6 +39,7 @@ Capability = Literal[
     "drill",
     "kill_leader",  # Kills the leader process of one queue; its node keeps running.
     "shovel",
+    "standby",
     "control_traffic",  # Pauses queues, and has delivery rate limits, circuit breakers and message groups.
     "report_replica_lag",  # Reports how far replicas are behind their leader.
     "report_node_load",  # Reports the CPU and disk load of nodes.
@@ -165,6 +167,7 @@ class ClusterUpdate:
     """
     cluster_name: str | None = None
     answered_by: str | None = None
+    site_role: SiteRole = "primary"
     lost: str | None = None
     health: Health | None = None
     """The health check results. Only updates from ``Cluster.watch`` include them."""

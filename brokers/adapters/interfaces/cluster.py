@@ -22,6 +22,7 @@ from brokers.adapters.types import (
     Node,
     Queue,
     QueueKey,
+    SiteRole,
 )
 from brokers.utils.translatable import gettext as _
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from brokers.adapters.interfaces.nodes import Nodes
     from brokers.adapters.interfaces.retained import Retained
     from brokers.adapters.interfaces.shovels import Shovels
+    from brokers.adapters.interfaces.standby import Standby
     from brokers.adapters.interfaces.tails import Tail, TailSource
     from brokers.adapters.interfaces.topology import Topology
     from brokers.adapters.interfaces.traffic_control import TrafficControl
@@ -180,6 +182,13 @@ class Cluster(ABC):
 
     def traffic_control(self) -> TrafficControl:
         raise RequestRejected(self.unsupported_capabilities["control_traffic"])
+
+    def site_role(self) -> SiteRole:
+        """Return the role in a pair of sites. This is cheaper than ``Standby.status``."""
+        return "primary"
+
+    def standby(self) -> Standby:
+        raise RequestRejected(_("this cluster type does not support a standby site"))
 
     def messages(self) -> Messages:
         raise RequestRejected(_("this cluster type does not support browsing messages"))
