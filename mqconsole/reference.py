@@ -98,10 +98,13 @@ def generate_control_api() -> Iterator[str]:
     results, schemas = schema_components(
         [*(command.result_type for command in commands), *commands], schema_hook=lambda kind: {"type": "any"}
     )
+    schemas_text = json.dumps([schema.get("properties") for schema in schemas.values()])
     for module, pairs in groupby(zip(commands, results, strict=False), key=lambda pair: pair[0].__module__):
         yield from (f"## {inspect.getdoc(sys.modules[module])}".rstrip("."), "")
         for command, result in pairs:
-            parameters = schemas.pop(command.__name__)
+            # A command that is a parameter of another one is also listed with the types.
+            is_parameter = f'/{command.__name__}"' in schemas_text
+            parameters = schemas[command.__name__] if is_parameter else schemas.pop(command.__name__)
             yield from (f"### {command.method} ({command.__name__})", "", parameters["description"], "")
             yield f"- Effect: {command.effect}. Runs on: {command.runs_on}. Timeout: {command.timeout_s:g} s."
             if command.needs_current_metadata:

@@ -196,7 +196,14 @@ class Promote(RoleChange[PromoteParameters]):
                 )
                 % duration(wait_s)
             )
-        if require_other_site(status).is_connected and status.role == "standby":
+        if not require_other_site(status).is_connected:
+            if wait_s is not None and not params.skip_wait:
+                warnings.append(
+                    _(
+                        "The primary still serves if its lag limit was raised or removed since the last contact."
+                    )
+                )
+        elif status.role == "standby":
             warnings.append(_("The primary is reachable. A switchover would lose no messages."))
         # The recovery point grows while the dialog is open, so it is not a part of the basis.
         basis = {"epoch": status.epoch, "promotable": status.promotable, "is_limited": wait_s is not None}
