@@ -31,8 +31,9 @@ class EmbeddedLogs(ControlCalls, Logs):
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         response = self._call(api.ArchiveTopology(), node)
         queues = [LoggedQueue(*row) for row in response["queues"]]
+        site = response["epoch"], response["is_writable"]
         return TopologySnapshot(
-            response["cluster"], response["index"], response["definitions"], response["nodes"], queues
+            response["cluster"], response["index"], response["definitions"], response["nodes"], queues, *site
         )
 
     def read(self, node: str, group: int, first: int, last: int, skip: int, max_bytes: int) -> LogChunk:

@@ -66,6 +66,9 @@ class TopologySnapshot:
     definitions: Definitions
     nodes: Sequence[str]
     queues: Sequence[LoggedQueue]
+    epoch: int = 0
+    is_writable: bool = True
+    """False on a standby site and on a former primary."""
 
 
 @dataclass(frozen=True, slots=True)

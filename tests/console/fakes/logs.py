@@ -101,6 +101,8 @@ class FakeLogs(Logs):
         self.error: Exception | None = None
         self.topology = 1
         self.cluster = "cafe"
+        self.epoch = 0
+        self.is_writable = True
         self.boot = "first"
         self.follower_term = 1
         self.read_up_to: dict[int, int] = {}
@@ -136,7 +138,9 @@ class FakeLogs(Logs):
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         queues = [LoggedQueue(q.group, "/", q.name, {}, NODES) for q in self.queues.values()]
         definitions = {"queues": [{"name": name} for name in self.queues]}
-        return TopologySnapshot(self.cluster, self.topology, definitions, NODES, queues)
+        return TopologySnapshot(
+            self.cluster, self.topology, definitions, NODES, queues, self.epoch, self.is_writable
+        )
 
     def read(self, node: str, group: int, first: int, last: int, skip: int, max_bytes: int) -> LogChunk:
         self.reads += 1

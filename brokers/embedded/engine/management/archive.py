@@ -90,6 +90,8 @@ class ArchiveApi(ManagementApi):
             "definitions": definitions,
             "nodes": self._node_names(tuple(state.nodes)),
             "queues": queues,
+            "epoch": state.site.epoch,
+            "is_writable": state.site.is_writable,
         }
 
     async def do_archive_read(self, command: api.ArchiveRead) -> api.ArchiveChunk:

@@ -121,7 +121,7 @@ class ArchiveHead:
     The last archiving round is ``round`` of ``segment``. Later rounds up to ``moment`` found no changes. ``first``
     is the first retained segment. ``earliest`` is the earliest restorable time (None if there is none yet), and
     ``pivot`` the first segment with restorable times. ``behind`` is the number of queues that lag ``moment``.
-    ``timeline`` counts the histories that the archive has seen.
+    ``timeline`` counts the histories that the archive has seen. ``epoch`` is that of the site that wrote the head.
     """
 
     archive: str
@@ -135,6 +135,7 @@ class ArchiveHead:
     behind: int = 0
     timeline: int = 1
     gaps: tuple[Gap, ...] = ()
+    epoch: int = 0
     format: int = FORMAT_VERSION
 
     @property

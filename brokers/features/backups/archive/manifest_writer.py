@@ -27,7 +27,7 @@ from brokers.features.backups.archive.manifest import (
     write_segment,
 )
 from brokers.features.backups.archive.queue_index import ArchivedLogs
-from brokers.features.backups.archive.store import IDENTITY_FILE, ArchiveStore
+from brokers.features.backups.archive.store import IDENTITY_FILE, ArchiveStore, Fence
 from brokers.features.backups.errors import BackupError, StoreFailed
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.parts import get_file, put_file
@@ -60,13 +60,22 @@ class ManifestWriter:
 
     @classmethod
     def open(
-        cls, store: ArchiveStore, keys: Keys, name: str, cluster_name: str, last_known_round: int
+        cls,
+        store: ArchiveStore,
+        keys: Keys,
+        name: str,
+        cluster_name: str,
+        last_known_round: int,
+        fence: Fence,
     ) -> Self:
         """Resume after the last intact round. Later rounds that were lost become a gap.
 
-        Raises BackupError if the store does not have this archive, or the key is not the archive's.
+        Raises BackupError if the store does not have this archive, the key is not the archive's, or a site with a
+        higher epoch has written it.
         """
         head = _verify_archive_identity(store, keys, name)
+        store.claim(name, fence, 0 if head is None else head.epoch)
+        head = _verify_archive_identity(store, keys, name)  # The previous writer may have finished a round.
         paths = store.list_folder(name, "segments")
         numbers = {int(path.removeprefix("segments/").partition(".")[0]) for path in paths}
         if head is not None:
@@ -87,6 +96,7 @@ class ManifestWriter:
         # The head file is older if the previous writer stopped after it had written the segment.
         if head is not None and (head.segment, head.chain) == (segment.number, segment.head.chain):
             writer.head = head
+        store.claim(name, fence, writer.head.epoch)  # The segment has the epoch if the head file is lost.
         known_round = max(last_known_round, 0 if head is None else head.round)
         if known_round > writer.head.round or (head is None and last_known_round):
             logger.error("archive %s has lost its head or the rounds after %d", name, writer.head.round)

@@ -19,8 +19,8 @@ from django.utils import timezone
 from brokers.adapters.errors import ClusterError
 from brokers.features.backups.archive.manifest import create_archive
 from brokers.features.backups.archive.queue_index import ArchivedLog
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
+from brokers.features.backups.archive.store import ArchiveStore, Fence
+from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus, SiteChanged
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from brokers.models import Archive, Cluster, DeletedQueue
@@ -72,7 +72,7 @@ def _write_rounds(pk: int, lease_token: str, stop: threading.Event) -> None:
                     archiver = archiver or open_archiver(row)
                     status = archiver.write_round(archive_settings(row))
             except ClusterError as error:
-                if not _record_error(row, lease_token, str(error)):
+                if not _record_error(row, lease_token, str(error)) or isinstance(error, SiteChanged):
                     return
                 has_more = False
             else:
@@ -93,8 +93,18 @@ def _write_rounds(pk: int, lease_token: str, stop: threading.Event) -> None:
 def open_archiver(row: Archive) -> Archiver:
     """Return an archiver that resumes where the archive ends. Raises ClusterError."""
     keys, store = archive_keys(row), ArchiveStore(row.store or None)
+    cluster = row.cluster.adapter()
+    topology = cluster.logs().topology_snapshot()
+    if not topology.is_writable:
+        raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
     archiver = Archiver(
-        row.cluster.adapter(), row.name, row.cluster.name, keys, store, partial(_record_deletions, row)
+        cluster,
+        row.name,
+        row.cluster.name,
+        keys,
+        store,
+        partial(_record_deletions, row),
+        Fence(topology.epoch),
     )
     try:
         archiver.resume(row.round)

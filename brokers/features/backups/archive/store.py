@@ -6,18 +6,24 @@ File names are generated here and never taken from an archive, so no path can es
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
-from brokers.features.backups.errors import BackupError
+from brokers.features.backups.errors import BackupError, StoreFailed
 from brokers.features.backups.store import Store, storage_error
+from brokers.utils.translatable import gettext as _
 
 HEAD_FILE: Final = "head.json"
 IDENTITY_FILE: Final = "identity"
+FENCE_FILE: Final = "fence"
+MAX_FENCE_BYTES: Final = 200
+TAKEOVER_DELAY_S: Final = 1.0
+"""A new writer waits this long for a write that its predecessor started before the fence changed."""
 FILE_PATTERN: Final = re.compile(
-    r"identity|head\.json|segments/[0-9]{8}\.json\.zst|carry/[0-9]{8}\.json\.zst|definitions/[0-9]{10}\.json\.zst"
-    r"|chunks/[0-9]{10}(-[0-9]{10})?\.mqa"
+    r"identity|fence|head\.json|segments/[0-9]{8}\.json\.zst|carry/[0-9]{8}\.json\.zst"
+    r"|definitions/[0-9]{10}\.json\.zst|chunks/[0-9]{10}(-[0-9]{10})?\.mqa"
     r"|bases/[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}/(list\.json\.zst|state\.zst|[0-9]{6}\.mqb\.zst)"
 )
 FOLDER_PATTERN: Final = re.compile(
@@ -25,13 +31,55 @@ FOLDER_PATTERN: Final = re.compile(
 )
 
 
+class Fence(NamedTuple):
+    """Identifies the only writer of an archive: the epoch of its site, and a token within that site."""
+
+    epoch: int = 0
+    token: str = ""
+
+
 class ArchiveStore(Store):
     """The archives under one storage URL. All methods raise BackupError on storage errors."""
 
     file_pattern: ClassVar = FILE_PATTERN
+    _fence: Fence | None = None
+
+    def claim(self, name: str, fence: Fence, head_epoch: int) -> None:
+        """Become the archive's writer. Later writes and deletions fail once another writer has claimed it.
+
+        Raises BackupError if a site with a higher epoch has written the fence file or the head. The head alone is
+        not enough, because every round of a former primary replaces it.
+        """
+        self._fence, stored = fence, self._read_fence(name)
+        if (epoch := max(stored.epoch, head_epoch)) > fence.epoch:
+            raise BackupError(
+                _(
+                    "archive %(name)s belongs to a site with epoch %(epoch)s, but this site has epoch %(own)s; "
+                    "rejoin that site as its standby, or start a new archive"
+                )
+                % {"name": name, "epoch": epoch, "own": fence.epoch}
+            )
+        if stored != fence:
+            self.write(name, FENCE_FILE, f"{fence.epoch} {fence.token}\n".encode())
+            time.sleep(TAKEOVER_DELAY_S)
+
+    def _read_fence(self, name: str) -> Fence:
+        try:
+            match = re.fullmatch(rb"(\d+) (\w*)\n", self.read_slice(name, FENCE_FILE, 0, MAX_FENCE_BYTES))
+        except StoreFailed:
+            raise
+        except BackupError:
+            return Fence()  # The file is missing.
+        return Fence(int(match[1]), match[2].decode()) if match else Fence()
+
+    def _check_fence(self, name: str) -> None:
+        if self._fence is not None and self._read_fence(name) != self._fence:
+            raise BackupError(_("another archiver has taken over archive %s") % name)
 
     def write(self, name: str, file: str, data: bytes) -> None:
         """Write a file and read it back, so that a lost or torn write is never recorded as archived."""
+        if file not in (FENCE_FILE, IDENTITY_FILE):
+            self._check_fence(name)
         super().write(name, file, data)
         if self.read_slice(name, file, 0, len(data) + 1) != data:
             raise BackupError(
@@ -81,6 +129,7 @@ class ArchiveStore(Store):
     def remove(self, name: str, files: Iterable[str]) -> None:
         """Delete files from an archive, ignoring missing ones."""
         for file in files:
+            self._check_fence(name)
             try:
                 self._files.rm_file(self._path(name, file))
             except FileNotFoundError:

@@ -6,7 +6,8 @@ round started is therefore included unless it was already settled, and a message
 queues is never missing from both.
 
 A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
-another history than the archive, for example after a rollback of its data, and a new timeline starts.
+another history than the archive, for example after a rollback of its data, and a new timeline starts. So does
+every promotion of a site.
 """
 
 from __future__ import annotations
@@ -39,12 +40,13 @@ from brokers.features.backups.archive.manifest_writer import ManifestWriter
 from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.retention import prune
 from brokers.features.backups.archive.scan import IntegrityScan
-from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.store import ArchiveStore, Fence
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.manifest import File
 from brokers.features.backups.parts import put_file
 from brokers.features.backups.signing import canonical_json
+from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +62,10 @@ READ_RETRY_S: Final = 30.0
 _Heads = Mapping[int, LogHead]
 DeletionListener = Callable[[Sequence[ArchivedLog], float, float], None]
 """Receives the deleted queues, the last archived time, and the time of the round that found them missing."""
+
+
+class SiteChanged(ClusterError):
+    """The site is not the primary of the archiver's epoch. Only a new ``Archiver`` can continue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +106,9 @@ class Archiver:
         keys: Keys,
         store: ArchiveStore,
         on_deleted: DeletionListener | None = None,
+        fence: Fence | None = None,
     ) -> None:
+        self._fence = fence or Fence()
         self._on_deleted = on_deleted
         self._cluster_name = cluster_name
         self._logs = cluster.logs()
@@ -142,7 +150,7 @@ class Archiver:
             self._cancel_snapshot(group)
         self._written = None
         manifest = ManifestWriter.open(
-            self._store, self._keys, self._name, self._cluster_name, self._last_known_round
+            self._store, self._keys, self._name, self._cluster_name, self._last_known_round, self._fence
         )
         self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
@@ -183,7 +191,12 @@ class Archiver:
         # A node that has restarted between the polls may have had another history in the first one.
         running = {node for node, boot in boots.items() if self._reader.boots.get(node) == boot}
         first_heads = {group: head for group, head in first_heads.items() if head.node in running}
-        if declared.cluster != manifest.segment.cluster_id:
+        if not declared.is_writable or declared.epoch != self._fence.epoch:
+            raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
+        # The step from epoch 0 to 1 only adds a standby. Every other step is a promotion.
+        is_promoted = declared.epoch > max(manifest.head.epoch, 1)
+        manifest.head = replace(manifest.head, epoch=declared.epoch)
+        if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
         restarts = self._find_restarts(manifest, declared, boots)
         round_, has_more = self._build_round(

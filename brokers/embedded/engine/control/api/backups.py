@@ -199,11 +199,13 @@ class ArchivedTopology(TypedDict):
     definitions: dict[str, list[Row]]
     nodes: list[str]
     queues: list[tuple[int, str, str, Table, list[str], bool]]
+    epoch: int
+    is_writable: bool
 
 
 @declare("archive_topology", "read", timeout_s=_BULK_TIMEOUT_S)
 class ArchiveTopology(Command[ArchivedTopology]):
-    """Return the cluster's nodes, replicated queues and definitions."""
+    """Return the cluster's nodes, replicated queues and definitions, and the site's epoch."""
 
 
 class ArchiveChunk(TypedDict):
