@@ -436,7 +436,7 @@ class BackupQueue(models.Model):
 
 
 class Archive(models.Model):
-    """A continuous archive of a cluster's logs. Its contents are listed in its manifest in the store."""
+    """A continuous archive of a cluster's logs: a copy of its settings in the cluster and its head in the store."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="archives")
     name = models.CharField(max_length=80, unique=True, help_text="Folder name in the backup store.")
@@ -460,15 +460,14 @@ class Archive(models.Model):
     )
     written = models.PositiveBigIntegerField(default=0, help_text="Total bytes written.")
     problem = TranslatableTextField(blank=True, help_text="The error that is stalling the archive.")
-    lease = models.CharField(
-        max_length=32, blank=True, help_text="Token of the process that is writing the archive."
-    )
-    leased_until = models.DateTimeField(null=True, help_text="When the lease expires.")
+    revision = models.PositiveIntegerField(default=0, help_text="Revision of the settings in the cluster.")
+    archivers = EscapedJSONField(default=list, help_text="The host, is_writer and problem of each archiver.")
+    refreshed_until = models.FloatField(default=0.0, help_text="Unix time of the last head that was read.")
     since = models.DateTimeField(default=timezone.now, help_text="When archiving was enabled.")
     created = models.DateTimeField(default=timezone.now)
 
     class Meta:
-        ordering = ("-created", "-pk")
+        ordering = ("-revision", "-created", "-pk")
         constraints = (
             models.UniqueConstraint(
                 fields=("cluster",), condition=Q(enabled=True), name="one_enabled_archive_per_cluster"

@@ -37,7 +37,7 @@ RUN --mount=type=secret,id=ca-bundle \
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid 999 --home-dir /var/lib/rabbitmq rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia \
-        /etc/rabbitmq /etc/rabbitmq/conf.d
+        /etc/rabbitmq /etc/rabbitmq/conf.d /mnt/backups
 ENV HOME=/var/lib/rabbitmq \
     MQ_ALLOWED_HOSTS=* \
     MQ_BROKER_SIGN_IN=yes \

@@ -30,33 +30,36 @@ x-node-settings: &node-settings
   MQ_DEFAULT_USER: app
   MQ_DEFAULT_USER_TAGS: none
   MQ_DEFAULT_PASSWORD_FILE: /run/secrets/broker-password
+  # With the console's store and key, the nodes write the continuous archive while the console is down.
+  MQ_BACKUPS: /mnt/backups/backups
+  MQ_BACKUP_KEY_FILE: /run/secrets/backup-key
 
 # The nodes do not depend on each other: none of them is healthy until a majority runs.
 x-node: &node
   <<: *mqconsole
   command: [mqconsole, cluster, run]
-  secrets: [join-secret, broker-password]
+  secrets: [join-secret, broker-password, backup-key]
 
 services:
   node1:
     <<: *node
     hostname: node1
     environment: {<<: *node-settings, MQ_HOST: node1}
-    volumes: ["node1:/var/lib/rabbitmq"]
+    volumes: ["node1:/var/lib/rabbitmq", "backups:/mnt/backups"]
     ports: ["${MQ_PUBLISH_ADDRESS:-127.0.0.1}:5672:5672", "${MQ_PUBLISH_ADDRESS:-127.0.0.1}:15672:15672"]
 
   node2:
     <<: *node
     hostname: node2
     environment: {<<: *node-settings, MQ_HOST: node2}
-    volumes: ["node2:/var/lib/rabbitmq"]
+    volumes: ["node2:/var/lib/rabbitmq", "backups:/mnt/backups"]
     ports: ["${MQ_PUBLISH_ADDRESS:-127.0.0.1}:5673:5672", "${MQ_PUBLISH_ADDRESS:-127.0.0.1}:15673:15672"]
 
   node3:
     <<: *node
     hostname: node3
     environment: {<<: *node-settings, MQ_HOST: node3}
-    volumes: ["node3:/var/lib/rabbitmq"]
+    volumes: ["node3:/var/lib/rabbitmq", "backups:/mnt/backups"]
     ports: ["${MQ_PUBLISH_ADDRESS:-127.0.0.1}:5674:5672", "${MQ_PUBLISH_ADDRESS:-127.0.0.1}:15674:15672"]
 
   console:

@@ -1,4 +1,4 @@
-"""Archive a real cluster in the test's own process."""
+"""Archive a cluster in the test's own process."""
 
 from __future__ import annotations
 
@@ -6,9 +6,21 @@ import time
 from contextlib import closing
 
 from brokers.adapters.types import QueueKey
-from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
-from brokers.models import Cluster
+from brokers.features.backups.archive.runner import archive_keys, enable, refresh
+from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.writer import Archiver, ArchiveSettings
+from brokers.models import Archive, Cluster
 from tests.timeouts import until
+
+SETTINGS = ArchiveSettings(snapshot_interval_s=6 * 3600.0, retention_s=7 * 86_400.0)
+
+
+def open_archiver(row: Archive) -> Archiver:
+    """Return an archiver whose rounds the test controls. It has no lease, so no supervisor may run the cluster."""
+    store = ArchiveStore(row.store or None)
+    archiver = Archiver(row.cluster.adapter(), row.name, row.cluster.name, archive_keys(row), store)
+    archiver.resume()
+    return archiver
 
 
 def archive_and_delete(row: Cluster, queue: QueueKey) -> None:
@@ -17,7 +29,9 @@ def archive_and_delete(row: Cluster, queue: QueueKey) -> None:
     with closing(open_archiver(archive)) as archiver:
 
         def write_round() -> float:
-            return archiver.write_round(archive_settings(archive)).complete or 0.0
+            complete = archiver.write_round(SETTINGS).complete
+            refresh(row)
+            return complete or 0.0
 
         until(lambda: write_round() > started_at, "the archive is complete")
         row.adapter().topology().delete_queue(queue)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from typing import Any, Final
 
 from django.apps import apps
@@ -119,7 +120,7 @@ def join_texts(separator: str, texts: Iterable[str]) -> str:
 def serialize(text: str) -> str:
     """Return the stored form of ``text``: English, ``SOURCE_SEPARATOR``, and the source as JSON."""
     if isinstance(text, Text):
-        with translation.override("en"):
+        with translation.override("en") if apps.ready else nullcontext():
             english = _render(text.source)
         return (
             english

@@ -22,7 +22,7 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_paren
 from brokers.features.backups import schedule
 from brokers.features.backups.archive import writer
 from brokers.features.backups.archive.recovery import ArchiveReader as ArchivedLogs
-from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
+from brokers.features.backups.archive.runner import enable
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.archive.writer import Archiver, ArchiveStatus
 from brokers.features.backups.keys import Keys
@@ -35,7 +35,8 @@ from brokers.framework.operations import runner
 from brokers.management.common import run_operation
 from brokers.models import Archive, Backup, Operation
 from brokers.models import Cluster as Row
-from tests.archives import archive_and_delete
+from tests.archives import SETTINGS as ARCHIVE_SETTINGS
+from tests.archives import archive_and_delete, open_archiver
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.operations import run_to_success
@@ -71,7 +72,7 @@ def archive_until(archiver: Archiver, row: Archive, moment: float | None = None)
     moment = moment or time.time()
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while True:
-        status = archiver.write_round(archive_settings(row))
+        status = archiver.write_round(ARCHIVE_SETTINGS)
         if status.complete is not None and status.complete >= moment:
             return status
         assert time.monotonic() < deadline, status
@@ -139,7 +140,7 @@ def test_recovery_restores_state_at_each_point_in_time(
         channel.basic_publish("later", "", b"soon", pika.BasicProperties(headers={"x-delay": 3_600_000}))
     archive_until(archiver, row)
     time_all_ready = time.time()
-    archiver.write_round(archive_settings(row))
+    archiver.write_round(ARCHIVE_SETTINGS)
     assert get_and_ack(cluster, "orders", 4) == numbers[:4]
     archive_until(archiver, row)
     time_after_acks = time.time()

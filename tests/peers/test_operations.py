@@ -30,7 +30,7 @@ from brokers.adapters.interfaces.topology import Exchange, Policy
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.features.access.operations import find_vhost
-from brokers.features.backups.archive.runner import archive_settings, enable, open_archiver
+from brokers.features.backups.archive.runner import enable
 from brokers.features.backups.operations.scheduling import current_schedule
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.demo import shop, traffic
@@ -40,7 +40,8 @@ from brokers.features.moves import shovels
 from brokers.features.retention.operations import retention_period
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.models import Backup, Cluster
-from tests.archives import archive_and_delete
+from tests.archives import SETTINGS as ARCHIVE_SETTINGS
+from tests.archives import archive_and_delete, open_archiver
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
 from tests.peers.operation_runner import COUNT, VHOST, Trial
 from tests.timeouts import until
@@ -670,9 +671,7 @@ def _(trial: Trial) -> None:
     trial.fill()
     archiver = open_archiver(row)
     try:
-        moment = until(
-            lambda: archiver.write_round(archive_settings(row)).complete, "the archive is complete"
-        )
+        moment = until(lambda: archiver.write_round(ARCHIVE_SETTINGS).complete, "the archive is complete")
     finally:
         archiver.close()
     trial.run(store="", archive=row.name, at=moment, queues=[list(trial.queue)])

@@ -122,8 +122,10 @@ class EmbeddedCluster(Cluster):
 
     probe_vhost = CONSOLE_VHOST
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, *, is_console: bool = True) -> None:
         self._home = home
+        self._is_console = is_console
+        """False for the archiver, which continues on a machine whose console was replaced."""
         if is_attached(home):
             self.unsupported_capabilities = {
                 **self.unsupported_capabilities,
@@ -239,7 +241,9 @@ class EmbeddedCluster(Cluster):
 
     def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
         try:
-            return cached_client(self._config()).send(console_host.with_token(self._home, command), node=node)
+            if self._is_console:
+                console_host.with_token(self._home, command)
+            return cached_client(self._config()).send(command, node=node)
         except ConfigError as error:
             raise ClusterUnavailable(str(error)) from error
         except ControlError as error:

@@ -8,6 +8,9 @@ from collections.abc import Mapping
 
 from brokers.adapters.embedded.calls import ControlCalls
 from brokers.adapters.interfaces.logs import (
+    ArchiveConfig,
+    ArchiverReport,
+    ArchiveState,
     LogChunk,
     LoggedQueue,
     LogHead,
@@ -44,3 +47,12 @@ class EmbeddedLogs(ControlCalls, Logs):
         response = self._call(api.ArchiveOpen(group, index), node)
         state = zlib.decompress(base64.b64decode(response["state"]))
         return QueueSnapshot(response["index"], state, response["messages"], response["bytes"])
+
+    def archive_state(self) -> ArchiveState:
+        return self._call(api.GetArchiveState(with_archivers=True))
+
+    def configure_archive(self, config: ArchiveConfig) -> None:
+        self._call(api.ConfigureArchive(config))
+
+    def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
+        return self._call(api.ArchiverHeartbeat(report))

@@ -8,6 +8,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
+from brokers.embedded.engine.control.archive_rows import ARCHIVER_LEASE_S as ARCHIVER_LEASE_S
+from brokers.embedded.engine.control.archive_rows import ArchiveConfig as ArchiveConfig
+from brokers.embedded.engine.control.archive_rows import ArchiverReport as ArchiverReport
+from brokers.embedded.engine.control.archive_rows import ArchiveState as ArchiveState
 
 METADATA_GROUP: Final = 0
 """The Raft group of the definitions."""
@@ -124,3 +128,15 @@ class Logs(ABC):
     @abstractmethod
     def open_snapshot(self, node: str, group: int, index: int) -> QueueSnapshot:
         """Return a snapshot of a queue at Raft ``index`` or later, after which archiving its log can resume."""
+
+    @abstractmethod
+    def archive_state(self) -> ArchiveState:
+        """Return the archive's settings, and the archivers that are running."""
+
+    @abstractmethod
+    def configure_archive(self, config: ArchiveConfig) -> None:
+        """Store the archive's settings. Raises ``RequestRejected`` unless their revision is higher."""
+
+    @abstractmethod
+    def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
+        """Acquire, renew or release the lease. The caller holds it if ``writer`` in the result is its token."""

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.admin import AdminApi
 from brokers.embedded.engine.management.api import NodeApi
 from brokers.embedded.engine.management.archive import ArchiveApi
+from brokers.embedded.engine.management.archive_lease import ArchiveLeaseApi
 from brokers.embedded.engine.management.attachments import AttachmentsApi
 from brokers.embedded.engine.management.authentication import AuthenticationApi
 from brokers.embedded.engine.management.backup import BackupApi
@@ -368,6 +369,7 @@ class Node:
             BrowseApi(*layers),
             ClientDetailsApi(*layers, self.ack_timeouts, client_rows),
             ClientsApi(*layers, client_rows),
+            ArchiveLeaseApi(*layers),
             ConsoleHostApi(*layers),
             DelayedApi(*layers, self.delays),
             DiscoveryApi(self.metadata, self.local, self.peers, self.lease),

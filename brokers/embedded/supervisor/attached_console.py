@@ -12,6 +12,7 @@ from brokers.embedded.engine.control.protocol import ATTACH_INTERVAL_S, ControlE
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import console_host
 from brokers.embedded.supervisor.amqp_tunnel import AmqpTunnel
+from brokers.embedded.supervisor.archiver import supervise_archiver
 from brokers.embedded.supervisor.attach import Attachment, is_attached
 from brokers.embedded.supervisor.console import ConsoleProcesses
 from brokers.embedded.supervisor.console_host import ConsoleElsewhere
@@ -44,7 +45,8 @@ async def _run(home: Path, web: Port, attachment: Attachment, report: Callable[[
     console = _AttachedConsole(supervisor, home, web, attachment)
     try:
         await console.tunnel.start()
-        await supervisor.until_stopped(console.run())
+        async with supervise_archiver(supervisor, home):  # This may be the only machine with the store.
+            await supervisor.until_stopped(console.run())
     except StopRequested:
         pass  # This is the only way in which the console ends without an error.
     finally:

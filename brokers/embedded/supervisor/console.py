@@ -1,4 +1,4 @@
-"""Start and stop the console's processes: the web server, Celery, the archiver, the collector and the watcher."""
+"""Start and stop the console's processes: the web server, Celery, the collector and the watcher."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last
 from brokers.environment import env
 
 WEB_STARTUP_TIMEOUT_S: Final = 60.0
-STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "archiver", "collector"))
+STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "collector"))
 """The console's processes in shutdown order. Those that accept new work stop first."""
 CONTAINER_STOP_TIMEOUT_S: Final = 4.0
 """Docker kills a container 10 s after SIGTERM. The rest of that time belongs to the node, which stops last."""
@@ -73,7 +73,6 @@ class ConsoleProcesses:
         for spec in (
             self._spec("worker", "mqconsole.celery_service", "worker", grace_period_s=20.0),
             self._spec("beat", "mqconsole.celery_service", "beat"),
-            self._spec("archiver", "mqconsole", "archive", "run"),
             self._spec("collector", "mqconsole", "collect"),
             self._spec("watcher", "mqconsole", "watch"),
         ):

@@ -33,6 +33,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import http_api
 from brokers.embedded.supervisor.admission import check_node_ports, request_admission
+from brokers.embedded.supervisor.archiver import supervise_archiver
 from brokers.embedded.supervisor.formation import Layout, run_machine
 from brokers.embedded.supervisor.home import HomeLock, check_ports, terminate_orphaned_nodes
 from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
@@ -156,7 +157,8 @@ async def _serve(supervisor: Supervisor, config: ClusterConfig) -> int:
         if (url := http_api.url(config)) is not None:
             supervisor.report(f"the management API is at {url}")
         supervisor.report("the cluster is ready")
-        await follow_membership(supervisor, config)
+        async with supervise_archiver(supervisor, config.home):
+            await follow_membership(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before the cluster was ready")
     except StartFailed as failure:

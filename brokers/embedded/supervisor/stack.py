@@ -16,6 +16,7 @@ from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from brokers.embedded.engine.node.listeners import addresses, tls
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.supervisor import console_host, http_api
+from brokers.embedded.supervisor.archiver import supervise_archiver
 from brokers.embedded.supervisor.console import CONTAINER_STOP_TIMEOUT_S, ConsoleProcesses, ConsoleSettings
 from brokers.embedded.supervisor.console_host import ConsoleElsewhere
 from brokers.embedded.supervisor.formation import Layout, run_machine
@@ -58,9 +59,10 @@ async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) 
     stack = _Stack(options, config, supervisor)
     takeover_watcher: asyncio.Task[None] | None = None
     try:
-        if await supervisor.until_stopped(stack.start()):
-            takeover_watcher = asyncio.create_task(stack.stop_console_on_takeover())
-        await follow_membership(supervisor, config)
+        async with supervise_archiver(supervisor, config.home):
+            if await supervisor.until_stopped(stack.start()):
+                takeover_watcher = asyncio.create_task(stack.stop_console_on_takeover())
+            await follow_membership(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before startup completed")
     finally:

@@ -36,11 +36,15 @@ class Keys:
     encrypting: bytes | None
 
     @classmethod
-    def load(cls) -> Self:
-        """Derive this console's keys. Raises BackupError if ``MQ_BACKUP_KEY`` is too short."""
+    def load(cls, secret_key: str | None = None) -> Self:
+        """Derive the keys. Raises BackupError if ``MQ_BACKUP_KEY`` is too short.
+
+        A process without Django settings passes the console's ``secret_key``.
+        """
         passphrase = env.MQ_BACKUP_KEY
         if not passphrase:
-            return cls._derive(settings.SECRET_KEY.encode(), with_encryption=False)
+            secret = settings.SECRET_KEY if secret_key is None else secret_key
+            return cls._derive(secret.encode(), with_encryption=False)
         if len(passphrase) < MIN_KEY_LENGTH:
             raise BackupError(
                 _(

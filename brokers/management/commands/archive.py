@@ -29,7 +29,6 @@ from brokers.management.common import (
     print_result,
     run_and_report,
     run_operation,
-    run_until_signal,
     store_location,
 )
 from brokers.management.options import add_parameter_options
@@ -44,8 +43,6 @@ class Command(ClusterCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser)
-        subcommands.add("run", "run the archiver process in the foreground")
-
         enable = subcommands.add("on", "enable continuous archiving")
         enable.add_argument(
             "--store",
@@ -53,6 +50,9 @@ class Command(ClusterCommand):
             default="",
             metavar="URL",
             help="directory or URL of the archive (default: MQ_BACKUPS)",
+        )
+        enable.add_argument(
+            "--name", default="", help="continue this archive, such as that of the other site"
         )
         enable.add_argument(
             "--no-encryption", action="store_true", help="do not encrypt, even if MQ_BACKUP_KEY is set"
@@ -76,20 +76,18 @@ class Command(ClusterCommand):
             add_backup_selection_options(subparser)
             add_risk_option(subparser, "use the last archived state if the archive does not cover the time")
 
-    def handle(self, *args: Any, **options: Any) -> None:
-        if options["action"] == "run":
-            run_until_signal(archiver.run)  # The next archiver resumes after the last write.
-        else:
-            super().handle(*args, **options)
-
     def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        archiver.refresh(cluster)
         match options["action"]:
             case "on":
                 params = parameters_from_options(SetArchive(), options, enabled=True).replace(
-                    store=options["store"], encrypted=False if options["no_encryption"] else None
+                    store=options["store"],
+                    name=options["name"],
+                    encrypted=False if options["no_encryption"] else None,
                 )
                 operation = plan_and_run(SetArchive(), cluster, params)
                 self.stdout.write(f"Continuous archiving to {operation.result['name']} is enabled.")
+                self.stdout.write("Check which machines can write it with: mqconsole archive status")
             case "off":
                 plan_and_run(SetArchive(), cluster, SetArchive.parameter_model(enabled=False))
             case "status":
@@ -115,6 +113,9 @@ class Command(ClusterCommand):
             if archive.rounded_earliest and archive.complete:
                 start, end = format_utc(archive.rounded_earliest), format_utc(archive.complete.timestamp())
                 self.stdout.write(f"  covers {start} to {end}, timeline {archive.timeline}")
+            for item in archive.archivers if archive.enabled else ():
+                role = item["problem"] or ("writing" if item["is_writer"] else "ready to take over")
+                self.stdout.write(f"  archiver on {item['host']}: {role}")
             for gap in msgspec.convert(archive.gaps, list[Gap]):
                 end = "now" if gap.rounded_end is None else format_utc(gap.rounded_end)
                 self.stdout.write(f"  gap {format_utc(gap.start)} to {end}, {gap_scope(gap)}: {gap.label}")

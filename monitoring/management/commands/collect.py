@@ -6,6 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
+from brokers.features.backups.archive.runner import follow_archives
 from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
 from monitoring.timeseries.collector import runner
@@ -20,6 +21,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
-        # Every deployment runs a collector, so hosting the demo's clients here needs no additional service.
-        with traffic.run_demo_applications():
+        # Every deployment runs a collector, so the demo's clients and the archive's status need no other service.
+        with traffic.run_demo_applications(), follow_archives():
             run_until_signal(runner.run)

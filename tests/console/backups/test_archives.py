@@ -6,6 +6,7 @@ import json
 import re
 import time
 from collections.abc import Generator
+from contextlib import closing
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -18,12 +19,12 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected
+from brokers.adapters.interfaces.logs import ArchiverReport
 from brokers.features.backups.archive import recovery, runner, writer
 from brokers.features.backups.archive.manifest import Round, read_head
 from brokers.features.backups.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import ArchiveStatus
 from brokers.features.backups.operations import restore_queue
 from brokers.features.backups.operations.backup import Recovery
 from brokers.framework.operations import worker
@@ -31,6 +32,7 @@ from brokers.framework.operations.runner import plan_and_confirm
 from brokers.management.common import ClusterCommand
 from brokers.models import Archive, Backup, Cluster, Operation
 from monitoring.timeseries import backups
+from tests.archives import SETTINGS, open_archiver
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
@@ -54,15 +56,10 @@ def logs(fake: FakeCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.M
 def create_archive(row: Cluster) -> Archive:
     """Enable an archive and run two rounds."""
     archive_row = runner.enable(row)
-    archiver = runner.open_archiver(archive_row)
-    assert runner._acquire_lease(archive_row.pk, "me")
-    archive_row.refresh_from_db()
-    for _ in range(2):
-        assert runner._record_status(
-            archive_row, "me", archiver.write_round(runner.archive_settings(archive_row))
-        )
-    archiver.close()
-    Archive.objects.update(lease="", leased_until=None)
+    with closing(open_archiver(archive_row)) as archiver:
+        for _ in range(2):
+            archiver.write_round(SETTINGS)
+    runner.refresh(row)
     archive_row.refresh_from_db()
     return archive_row
 
@@ -231,15 +228,54 @@ def test_archive_lag_is_measured_from_when_it_was_enabled(row: Cluster, logs: Fa
         assert backups.backup_metrics(row, now.timestamp())["archive_lag"] == lag
 
 
-def test_only_the_lease_holder_writes_an_archive(row: Cluster, logs: FakeLogs) -> None:
-    archive_row = runner.enable(row)
-    assert runner._acquire_lease(archive_row.pk, "one")
-    assert not runner._acquire_lease(archive_row.pk, "other")
-    status = ArchiveStatus(1.0, 1.0, 1, 0, 1, 10, False)
-    assert runner._record_status(archive_row, "one", status)
-    assert not runner._record_status(archive_row, "other", status)
-    Archive.objects.update(leased_until=timezone.now() - timedelta(seconds=1))
-    assert runner._acquire_lease(archive_row.pk, "other")
+def test_newer_settings_are_copied_in_either_direction(row: Cluster, logs: FakeLogs) -> None:
+    name = create_archive(row).name
+    earlier = logs.config
+    runner.enable(row, keep_days=3)
+    config = logs.config
+    for logs.config in (None, earlier):  # The cluster is created again, or rolled back.
+        runner.refresh(row)
+        assert logs.config == config
+
+    logs.delete("orders")
+    create_archive(row)
+    Archive.objects.all().delete()  # The console has lost its database.
+    runner.refresh(row)
+    archive = Archive.objects.get()
+    assert (archive.name, archive.enabled, archive.queues, archive.problem) == (name, True, 1, "")
+    assert [deletion.name for deletion in row.deleted_queues()] == ["orders"]
+
+
+def test_status_explains_why_nothing_is_archived(
+    row: Cluster, logs: FakeLogs, viewer: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_archive(row)
+    assert Archive.objects.get().problem == ""
+    monkeypatch.setattr(runner, "STALLED_AFTER_S", 0.0)
+    runner.refresh(row)
+    assert "No archiver writes" in Archive.objects.get().problem
+
+    logs.archivers = (ArchiverReport("token", "mq2", problem="no key"),)
+    runner.refresh(row)
+    assert "mq2: no key" in viewer.get(BACKUPS_URL).content.decode()
+
+    logs.is_writable = False
+    long_ago = timezone.now() - timedelta(hours=1)
+    Archive.objects.update(since=long_ago)
+    runner.refresh(row)
+    archive = Archive.objects.get()
+    assert "not the primary" in archive.problem
+    assert archive.since > long_ago  # A standby has no archive lag.
+
+
+def test_archive_of_another_site_is_continued_by_name(row: Cluster, logs: FakeLogs) -> None:
+    shared = create_archive(row).name
+    runner.enable(row, new=True)
+    call_command("archive", "on", "--name", shared)
+    assert logs.config is not None
+    assert logs.config.name == row.archives.all()[0].name == shared
+    with pytest.raises(CommandError, match="archive-unknown is missing"):
+        call_command("archive", "on", "--name", "archive-unknown")
 
 
 def test_an_encrypted_archive_needs_its_key(

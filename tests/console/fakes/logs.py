@@ -20,6 +20,9 @@ from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.interfaces.content import Chunk
 from brokers.adapters.interfaces.logs import (
     METADATA_GROUP,
+    ArchiveConfig,
+    ArchiverReport,
+    ArchiveState,
     LogChunk,
     LoggedQueue,
     LogHead,
@@ -101,6 +104,8 @@ class FakeLogs(Logs):
         self.error: Exception | None = None
         self.topology = 1
         self.cluster = "cafe"
+        self.config: ArchiveConfig | None = None
+        self.archivers: tuple[ArchiverReport, ...] = ()
         self.epoch = 0
         self.is_writable = True
         self.boot = "first"
@@ -170,6 +175,16 @@ class FakeLogs(Logs):
                 copy._append(entry.kind, entry.payload)
             state = copy.state
         return QueueSnapshot(state.applied, state.dump(), state.messages, state.bytes)
+
+    def archive_state(self) -> ArchiveState:
+        return ArchiveState(self.config, self.epoch, self.is_writable, archivers=self.archivers)
+
+    def configure_archive(self, config: ArchiveConfig) -> None:
+        assert self.config is None or config.revision > self.config.revision
+        self.config = config
+
+    def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
+        raise AssertionError("the lease is tested with real nodes")
 
     def find(self, group: int) -> FakeQueueLog:
         if self.error is not None:

@@ -115,6 +115,17 @@ class Round:
 
 
 @dataclass(frozen=True, slots=True)
+class Deletion:
+    """A queue that existed in the round at ``last_archived``, and was missing in the round at ``moment``."""
+
+    group: int
+    vhost: str
+    name: str
+    last_archived: float
+    moment: float
+
+
+@dataclass(frozen=True, slots=True)
 class ArchiveHead:
     """The content of an archive's head file, which records how far the archive extends.
 
@@ -122,6 +133,7 @@ class ArchiveHead:
     is the first retained segment. ``earliest`` is the earliest restorable time (None if there is none yet), and
     ``pivot`` the first segment with restorable times. ``behind`` is the number of queues that lag ``moment``.
     ``timeline`` counts the histories that the archive has seen. ``epoch`` is that of the site that wrote the head.
+    ``queues`` and ``written`` (bytes) are statistics, and ``last_deletion`` is the time of the latest ``Deletion``.
     """
 
     archive: str
@@ -136,6 +148,9 @@ class ArchiveHead:
     timeline: int = 1
     gaps: tuple[Gap, ...] = ()
     epoch: int = 0
+    queues: int = 0
+    written: int = 0
+    last_deletion: float = 0.0
     format: int = FORMAT_VERSION
 
     @property
@@ -170,6 +185,7 @@ class ArchiveSegment:
     carry: File
     head: ArchiveHead
     rounds: tuple[Round, ...] = ()
+    deletions: tuple[Deletion, ...] = ()
     format: int = FORMAT_VERSION
 
 

@@ -17,6 +17,7 @@ from brokers.features.backups.archive.manifest import (
     INITIAL_CHAIN_HASH,
     ArchiveHead,
     ArchiveSegment,
+    Deletion,
     Round,
     create_archive,
     identity_file_content,
@@ -73,9 +74,9 @@ class ManifestWriter:
         Raises BackupError if the store does not have this archive, the key is not the archive's, or a site with a
         higher epoch has written it.
         """
-        head = _verify_archive_identity(store, keys, name)
+        head = verify_archive_identity(store, keys, name)
         store.claim(name, fence, 0 if head is None else head.epoch)
-        head = _verify_archive_identity(store, keys, name)  # The previous writer may have finished a round.
+        head = verify_archive_identity(store, keys, name)  # The previous writer may have finished a round.
         paths = store.list_folder(name, "segments")
         numbers = {int(path.removeprefix("segments/").partition(".")[0]) for path in paths}
         if head is not None:
@@ -83,7 +84,7 @@ class ManifestWriter:
             numbers.update(range(head.first, head.segment + 1))
         segments = (load_segment(store, keys, name, number) for number in sorted(numbers, reverse=True))
         loaded = next(filter(None, segments), None)
-        if _verify_archive_identity(store, keys, name) != head:
+        if verify_archive_identity(store, keys, name) != head:
             raise BackupError(f"archive {name} changed while it was opened; is another archiver running?")
         if loaded is None:
             archived_logs, empty = ArchivedLogs(), ArchiveHead(name, 1, 0, INITIAL_CHAIN_HASH, 0.0)
@@ -109,14 +110,21 @@ class ManifestWriter:
 
     def check_head(self) -> None:
         """Raise BackupError unless the store still has the head that was written last."""
-        if _verify_archive_identity(self._store, self._keys, self.head.archive) != self.head:
+        if verify_archive_identity(self._store, self._keys, self.head.archive) != self.head:
             raise BackupError(
                 _("the head of archive %(name)s in %(store)s was deleted or replaced")
                 % {"name": self.head.archive, "store": self._store.url}
             )
 
-    def append(self, round_: Round, lagging: Mapping[Key, Reason], *, is_new_timeline: bool = False) -> int:
-        """Record an archiving round whose files are already stored. Return the number of bytes it added.
+    def append(
+        self,
+        round_: Round,
+        lagging: Mapping[Key, Reason],
+        *,
+        deletions: Sequence[Deletion] = (),
+        is_new_timeline: bool = False,
+    ) -> None:
+        """Record an archiving round whose files are already stored.
 
         A round without changes only advances the head. ``lagging`` are the queues that the round did not archive.
         """
@@ -130,21 +138,27 @@ class ManifestWriter:
         head = replace(head, moment=moment, earliest=earliest, gaps=gaps, behind=len(round_.behind))
         if self._is_idle(round_):
             self.update_head(head)
-            return 0
+            return
         apply_round(self.archived_logs, round_)
-        self.segment = replace(self.segment, rounds=(*self.segment.rounds, round_))
-        timeline = head.timeline + is_new_timeline
-        self.head = replace(head, round=round_.number, chain=round_.chain_hash(head.chain), timeline=timeline)
+        segment, files = self.segment, [round_.definitions, *(base.listing for base in round_.bases)]
+        self.segment = replace(
+            segment, rounds=(*segment.rounds, round_), deletions=(*segment.deletions, *deletions)
+        )
+        self.head = replace(
+            head,
+            round=round_.number,
+            chain=round_.chain_hash(head.chain),
+            timeline=head.timeline + is_new_timeline,
+            queues=len(self.archived_logs.queues),
+            written=head.written + sum(item.size for item in (*round_.frames, *files) if item is not None),
+            last_deletion=moment if deletions else head.last_deletion,
+        )
         self._write_segment()
         if (
             len(self.segment.rounds) >= MAX_SEGMENT_ROUNDS
             or sum(len(r.frames) for r in self.segment.rounds) >= MAX_SEGMENT_FRAMES
         ):
             self._roll_segment()
-        files = [round_.definitions, *(base.listing for base in round_.bases)]
-        return sum(frame.size for frame in round_.frames) + sum(
-            file.size for file in files if file is not None
-        )
 
     def update_head(self, head: ArchiveHead) -> None:
         """Rewrite the head file."""
@@ -221,7 +235,7 @@ class ManifestWriter:
         )
 
 
-def _verify_archive_identity(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead | None:
+def verify_archive_identity(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead | None:
     """Verify that ``store`` has the archive ``name``, and return its head, or None if that is missing or corrupt.
 
     Either the identity file or the signed head proves it. Raises BackupError if neither does.

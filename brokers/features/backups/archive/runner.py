@@ -1,4 +1,8 @@
-"""Enable, disable and run archives. Each archive has one thread, in one process at a time."""
+"""Enable and disable archives, and copy their status from the cluster and the store to the console's database.
+
+The cluster has the settings, and the broker's archivers write the archive (``service``). The coverage that the
+console shows comes from the signed head in the store from which it would restore, never from their reports.
+"""
 
 from __future__ import annotations
 
@@ -7,129 +11,164 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
-from datetime import UTC, datetime, timedelta
-from functools import partial
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
+from brokers.adapters import EMBEDDED
 from brokers.adapters.errors import ClusterError
+from brokers.adapters.interfaces.logs import ArchiveConfig, ArchiveState
 from brokers.features.backups.archive.manifest import create_archive
-from brokers.features.backups.archive.queue_index import ArchivedLog
-from brokers.features.backups.archive.store import ArchiveStore, Fence
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus, SiteChanged
+from brokers.features.backups.archive.manifest_writer import load_segment, verify_archive_identity
+from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from brokers.models import Archive, Cluster, DeletedQueue
-from brokers.utils import leases
+from brokers.utils.translatable import deserialize, join_texts
 from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
-ROUND_INTERVAL_S: Final = 2.0
-"""Interval between archiving rounds, and before a retry after an error."""
 POLL_INTERVAL_S: Final = 1.0
-"""Interval between checks for enabled archives."""
-LEASE_DURATION: Final = timedelta(seconds=30)
+IDLE_POLL_INTERVAL_S: Final = 30.0
+"""The interval while the database has no enabled archive."""
+STALLED_AFTER_S: Final = 20.0
+"""Exceeds the time that the start of an archiver, or a change of the writer, takes."""
+_SETTINGS: Final = ("revision", "name", "store", "enabled", "encrypted", "base_hours", "keep_days")
 
 
-def run(stop: threading.Event) -> None:
-    """Run all enabled archives until ``stop`` is set."""
-    leases.run_per_row(
-        Archive.objects.filter(enabled=True),
-        lambda row, end: _run_archive(row.pk, end),
-        stop,
-        POLL_INTERVAL_S,
-    )
-
-
-def _run_archive(pk: int, stop: threading.Event) -> None:
-    """Run one archive whenever its lease is available, until ``stop`` is set."""
-    lease_token = leases.new_token()
+@contextmanager
+def follow_archives() -> Iterator[None]:
+    """Refresh the archive's status in a background thread for the duration of the ``with`` block."""
+    stop = threading.Event()
+    threading.Thread(target=_refresh_periodically, args=(stop,), name="archive", daemon=True).start()
     try:
-        while not stop.is_set():
-            if _acquire_lease(pk, lease_token):
-                _write_rounds(pk, lease_token, stop)
-            stop.wait(ROUND_INTERVAL_S)
-    except DatabaseError as error:
-        logger.warning("archive %d is waiting for the database: %s", pk, error)
+        yield
     finally:
-        connection.close()
+        stop.set()
 
 
-def _write_rounds(pk: int, lease_token: str, stop: threading.Event) -> None:
-    """Archive new log entries periodically while the lease is held. Errors are recorded and retried."""
-    row = Archive.objects.select_related("cluster").get(pk=pk)
-    archiver: Archiver | None = None
+def _refresh_periodically(stop: threading.Event) -> None:
+    due_at = 0.0
+    while not stop.wait(POLL_INTERVAL_S):
+        try:
+            if time.monotonic() >= due_at or Archive.objects.filter(enabled=True).exists():
+                due_at = time.monotonic() + IDLE_POLL_INTERVAL_S
+                for cluster in Cluster.objects.filter(kind=EMBEDDED):
+                    refresh(cluster)
+        except DatabaseError as error:
+            logger.warning("the archive's status is waiting for the database: %s", error)
+            connection.close()
+
+
+def refresh(cluster: Cluster) -> None:
+    """Update the row of the cluster's current archive. Errors are stored as its ``problem``."""
+    state, problem = None, ""
     try:
-        while not stop.is_set():
-            started_at = time.monotonic()
-            try:
-                with leases.keep_alive(Archive.objects.filter(pk=pk), LEASE_DURATION, lease_token):
-                    archiver = archiver or open_archiver(row)
-                    status = archiver.write_round(archive_settings(row))
-            except ClusterError as error:
-                if not _record_error(row, lease_token, str(error)) or isinstance(error, SiteChanged):
-                    return
-                has_more = False
-            else:
-                if not _record_status(row, lease_token, status):
-                    return
-                has_more = status.has_more
-            if not has_more:
-                stop.wait(max(0.1, ROUND_INTERVAL_S - (time.monotonic() - started_at)))
-            row.refresh_from_db(fields=["enabled", "base_hours", "keep_days"])
-            if not row.enabled:
-                return
-    finally:
-        if archiver is not None:
-            archiver.close()
-        leases.release(Archive.objects.filter(pk=pk), lease_token)
-
-
-def open_archiver(row: Archive) -> Archiver:
-    """Return an archiver that resumes where the archive ends. Raises ClusterError."""
-    keys, store = archive_keys(row), ArchiveStore(row.store or None)
-    cluster = row.cluster.adapter()
-    topology = cluster.logs().topology_snapshot()
-    if not topology.is_writable:
-        raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
-    archiver = Archiver(
-        cluster,
-        row.name,
-        row.cluster.name,
-        keys,
-        store,
-        partial(_record_deletions, row),
-        Fence(topology.epoch),
-    )
+        state = _exchange_settings(cluster)
+    except ClusterError as error:
+        problem = str(error)
+    if (row := cluster.archives.first()) is None:
+        return
+    changes: dict[str, Any] = {}
     try:
-        archiver.resume(row.round)
-    except BaseException:
-        archiver.close()
-        raise
-    return archiver
-
-
-def _record_deletions(
-    row: Archive, archived_logs: Sequence[ArchivedLog], last_archived: float, moment: float
-) -> None:
-    values = {"archive": row, "deleted": _to_datetime(moment), "last_archived": last_archived}
-    DeletedQueue.objects.bulk_create(
-        [
-            DeletedQueue(group=archived_log.group, vhost=archived_log.vhost, name=archived_log.name, **values)
-            for archived_log in archived_logs
-        ],
-        ignore_conflicts=True,
+        changes = _read_status(row)
+    except BackupError as error:
+        problem = problem or str(error)
+    if state is not None:
+        changes["archivers"] = [
+            {"host": item.host, "is_writer": item.token == state.writer, "problem": deserialize(item.problem)}
+            for item in state.archivers
+        ]
+        if not state.is_writable:
+            changes["since"] = timezone.now()  # The lag counts from the promotion.
+        problem = problem or _find_problem(row, state, changes.get("refreshed_until", 0.0))
+    changes["problem"] = (problem or changes.get("problem", "")) if row.enabled else ""
+    # Another process may have changed the settings, or read a later head, in the meantime.
+    Archive.objects.filter(pk=row.pk, revision=row.revision, refreshed_until=row.refreshed_until).update(
+        **changes
     )
 
 
-def archive_settings(row: Archive) -> ArchiveSettings:
-    """Return the archive's snapshot interval and retention period."""
-    return ArchiveSettings(snapshot_interval_s=row.base_hours * 3600.0, retention_s=row.keep_days * 86_400.0)
+def _exchange_settings(cluster: Cluster) -> ArchiveState:
+    """Copy the newer settings. The console has them if the cluster was created again or rolled back."""
+    row, logs = cluster.archives.first(), cluster.adapter().logs()
+    state = logs.archive_state()
+    if row is not None and (state.config is None or row.revision > state.config.revision):
+        logs.configure_archive(_to_config(row))
+    elif state.config is not None and (row is None or row.revision < state.config.revision):
+        _save_settings(cluster, state.config)
+    return state
+
+
+def _to_config(row: Archive) -> ArchiveConfig:
+    settings = {name: getattr(row, name) for name in _SETTINGS}
+    return ArchiveConfig(**settings, key_id=Keys.load().id, cluster_name=row.cluster.name)
+
+
+def _save_settings(cluster: Cluster, config: ArchiveConfig) -> Archive:
+    values = {name: getattr(config, name) for name in _SETTINGS} | {"problem": "", "since": timezone.now()}
+    with transaction.atomic():
+        cluster.archives.filter(enabled=True).update(enabled=False, problem="")
+        return cluster.archives.update_or_create(name=config.name, defaults=values)[0]
+
+
+def _read_status(row: Archive) -> dict[str, Any]:
+    """Return the row's values according to the archive's head, and store the new deletions. Raises BackupError."""
+    store, keys = ArchiveStore(row.store or None), archive_keys(row)
+    if (head := verify_archive_identity(store, keys, row.name)) is None:
+        return {}
+    if head.last_deletion > row.refreshed_until:
+        for number in range(head.segment, head.first - 1, -1):
+            if (loaded := load_segment(store, keys, row.name, number)) is None:
+                continue  # The archiver reports the damage.
+            if loaded[0].head.last_deletion <= row.refreshed_until:
+                break
+            deletions = [
+                DeletedQueue(
+                    archive=row,
+                    group=item.group,
+                    vhost=item.vhost,
+                    name=item.name,
+                    deleted=datetime.fromtimestamp(item.moment, UTC),
+                    last_archived=item.last_archived,
+                )
+                for item in loaded[0].deletions
+            ]
+            DeletedQueue.objects.bulk_create(deletions, ignore_conflicts=True)
+    if head.earliest is not None and row.earliest != _to_datetime(head.earliest):
+        row.deletions.filter(last_archived__lt=head.earliest).delete()  # no longer restorable
+    is_damaged = any(
+        gap.reason == "damage" and gap.overlaps(head.complete or 0.0, math.inf) for gap in head.gaps
+    )
+    return {
+        **{name: getattr(head, name) for name in ("timeline", "round", "queues", "behind", "written")},
+        "gaps": [asdict(gap) for gap in head.gaps],
+        "complete": _to_datetime(head.complete),
+        "earliest": _to_datetime(head.earliest),
+        "refreshed_until": head.moment,
+        "problem": _("Archive files are missing or corrupt. New base snapshots are in progress.")
+        if is_damaged
+        else "",
+    }
+
+
+def _find_problem(row: Archive, state: ArchiveState, last_round_at: float) -> str:
+    if not state.is_writable:
+        return _("This site is not the primary. Archiving continues when it is promoted.")
+    # The writer's problem counts, or else the reasons why no machine can write.
+    reports = [item for item in state.archivers if item.token == state.writer] or state.archivers
+    if reports and all(item.problem for item in reports):
+        return join_texts("; ", (f"{item.host}: " + deserialize(item.problem) for item in reports))
+    if time.time() - max(last_round_at, row.since.timestamp()) > STALLED_AFTER_S:
+        return _("No archiver writes to the console's copy of the store. Check archiver.log on each machine.")
+    return ""
 
 
 def archive_keys(row: Archive) -> Keys:
@@ -142,50 +181,6 @@ def archive_keys(row: Archive) -> Keys:
             _("archive %s is encrypted: set MQ_BACKUP_KEY to the key it was created with") % row.name
         )
     return keys
-
-
-def _acquire_lease(pk: int, lease_token: str) -> bool:
-    return bool(leases.acquire(Archive.objects.filter(pk=pk, enabled=True), LEASE_DURATION, lease_token))
-
-
-def _record_status(row: Archive, lease_token: str, status: ArchiveStatus) -> bool:
-    """Save the archive's status and renew the lease. Return False if the lease was lost."""
-    if row.earliest != (earliest := _to_datetime(status.earliest)) and earliest is not None:
-        row.deletions.filter(last_archived__lt=status.earliest).delete()  # no longer restorable
-    row.written += status.written
-    row.earliest = earliest
-    row.round = status.round
-    is_damaged = any(
-        gap.reason == "damage" and gap.overlaps(status.complete or 0.0, math.inf) for gap in status.gaps
-    )
-    problem = (
-        _("Archive files are missing or corrupt. New base snapshots are in progress.") if is_damaged else ""
-    )
-    row.problem = problem
-    return _renew_lease(
-        row,
-        lease_token,
-        problem=problem,
-        timeline=status.timeline,
-        gaps=[asdict(gap) for gap in status.gaps],
-        complete=_to_datetime(status.complete),
-        earliest=earliest,
-        round=status.round,
-        queues=status.queues,
-        behind=status.behind,
-        written=row.written,
-    )
-
-
-def _record_error(row: Archive, lease_token: str, text: str) -> bool:
-    if row.problem != text:
-        logger.warning("archive %s is stalled: %s", row.name, text)
-    row.problem = text
-    return _renew_lease(row, lease_token, problem=text)
-
-
-def _renew_lease(row: Archive, lease_token: str, **changes: object) -> bool:
-    return leases.renew(Archive.objects.filter(pk=row.pk), LEASE_DURATION, lease_token, **changes)
 
 
 def _to_datetime(timestamp: float | None) -> datetime | None:
@@ -209,6 +204,7 @@ def describe(archive: Archive) -> dict[str, Any]:
         "problem": archive.problem,
         "timeline": archive.timeline,
         "gaps": archive.gaps,
+        "archivers": archive.archivers,
     }
 
 
@@ -220,32 +216,38 @@ def enable(
     base_hours: int = 6,
     keep_days: int = 7,
     new: bool = False,
+    name: str = "",
 ) -> Archive:
     """Enable archiving for a cluster, resuming its latest archive unless ``new`` is set.
 
     If ``encrypted`` is None, an existing archive keeps its setting and a new one is encrypted if a key is
-    configured.
+    configured. ``name`` selects an archive that exists in ``store``, such as that of the other site.
 
     Raises:
-        ClusterError: If the cluster does not support archiving, or the store or key is unusable.
+        ClusterError: If the cluster is unavailable or does not support archiving, or the store or key is unusable.
     """
-    cluster.adapter().logs()
+    _exchange_settings(cluster)
     row = None if new else cluster.archives.first()
-    if row is None or (row.store != store and store) or encrypted not in (None, row.encrypted):
+    if name:
+        is_encrypted = ArchiveReader(ArchiveStore(store or None), name, Keys.load()).encrypted
+        row = Archive(cluster=cluster, name=name, store=store, encrypted=is_encrypted)
+    elif row is None or (row.store != store and store) or encrypted not in (None, row.encrypted):
         row = Archive(cluster=cluster, name=f"archive-{cluster.slug}-{secrets.token_hex(4)}", store=store)
         row.encrypted = Keys.load().encrypting is not None if encrypted is None else encrypted
-    is_new = row.pk is None
-    row.base_hours, row.keep_days = base_hours, keep_days
-    row.enabled, row.problem, row.since = True, "", timezone.now()
-    keys, archive_store = archive_keys(row), ArchiveStore(row.store or None)
-    if is_new:
-        create_archive(archive_store, keys, row.name)
-    with transaction.atomic():
-        cluster.archives.filter(enabled=True).exclude(pk=row.pk).update(enabled=False)
-        row.save()
-    return row
+        create_archive(ArchiveStore(row.store or None), archive_keys(row), row.name)
+    archive_keys(row)  # raises if the key is missing
+    return _configure(row, enabled=True, base_hours=base_hours, keep_days=keep_days)
 
 
 def disable(cluster: Cluster) -> None:
-    """Disable archiving for a cluster. Archived data is retained."""
-    cluster.archives.filter(enabled=True).update(enabled=False, problem="")
+    """Disable archiving for a cluster. Archived data is retained. Raises ClusterError."""
+    _exchange_settings(cluster)
+    if (row := cluster.archives.first()) is not None:
+        _configure(row, enabled=False)
+
+
+def _configure(row: Archive, **changes: Any) -> Archive:
+    latest = row.cluster.archives.first()
+    config = replace(_to_config(row), revision=1 if latest is None else latest.revision + 1, **changes)
+    row.cluster.adapter().logs().configure_archive(config)
+    return _save_settings(row.cluster, config)

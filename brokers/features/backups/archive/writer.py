@@ -16,7 +16,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -35,7 +35,7 @@ from brokers.features.backups.archive.coverage import (
     retention_start,
 )
 from brokers.features.backups.archive.log_reader import EntryCompacted, LogReader
-from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Round
+from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Deletion, Round
 from brokers.features.backups.archive.manifest_writer import ManifestWriter
 from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.retention import prune
@@ -60,8 +60,6 @@ READ_RETRY_S: Final = 30.0
 """A log that no replica can read for this long, as after damage to an entry, restarts from a snapshot."""
 
 _Heads = Mapping[int, LogHead]
-DeletionListener = Callable[[Sequence[ArchivedLog], float, float], None]
-"""Receives the deleted queues, the last archived time, and the time of the round that found them missing."""
 
 
 class SiteChanged(ClusterError):
@@ -89,7 +87,6 @@ class ArchiveStatus:
     round: int
     behind: int
     queues: int
-    written: int
     has_more: bool
     timeline: int = 1
     gaps: Sequence[Gap] = ()
@@ -105,11 +102,9 @@ class Archiver:
         cluster_name: str,
         keys: Keys,
         store: ArchiveStore,
-        on_deleted: DeletionListener | None = None,
         fence: Fence | None = None,
     ) -> None:
         self._fence = fence or Fence()
-        self._on_deleted = on_deleted
         self._cluster_name = cluster_name
         self._logs = cluster.logs()
         self._reader = LogReader(self._logs)
@@ -138,7 +133,7 @@ class Archiver:
         self._next_prune_at = 0.0
 
     def resume(self, last_known_round: int = 0) -> None:
-        """Open the existing archive. ``last_known_round`` is the last archiving round that this console wrote.
+        """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
 
         Raises BackupError if the store does not have the archive, or it is signed with another key.
         """
@@ -202,8 +197,7 @@ class Archiver:
         round_, has_more = self._build_round(
             manifest, declared, moment, first_heads, heads, restarts, settings
         )
-        # Before the round is stored, so that a crash in between repeats the report instead of losing it.
-        self._report_deletions(manifest, declared, round_)
+        deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
         keys: dict[int, Key] = {METADATA_GROUP: ALL_QUEUES} | {
             queue.group: queue.key for queue in declared.queues
         }
@@ -216,7 +210,7 @@ class Archiver:
         is_new_timeline = "timeline" in restarts.values()
         if is_new_timeline:
             logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
-        written = manifest.append(round_, lagging, is_new_timeline=is_new_timeline)
+        manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
         self._written = declared
         if time.monotonic() >= self._next_prune_at:
             self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
@@ -229,7 +223,6 @@ class Archiver:
             head.round,
             head.behind,
             queues,
-            written,
             has_more,
             head.timeline,
             head.gaps,
@@ -289,22 +282,6 @@ class Archiver:
             ):
                 self._cancel_snapshot(group)
         return restarts
-
-    def _report_deletions(self, manifest: ManifestWriter, declared: TopologySnapshot, round_: Round) -> None:
-        if self._on_deleted is None or not round_.gone:
-            return
-        current = {(queue.group, queue.key) for queue in declared.queues}
-        archived_logs = [
-            archived_log
-            for group in round_.gone
-            if (group, (archived_log := manifest.archived_logs.queues[group]).key) not in current
-        ]
-        if deleted := [
-            archived_log
-            for archived_log in archived_logs
-            if not archived_log.delayed and archived_log.base is not None
-        ]:
-            self._on_deleted(deleted, manifest.head.moment, round_.moment)
 
     def _build_round(
         self,
@@ -496,6 +473,19 @@ class Archiver:
             return None
         raw = json.dumps(declared.definitions).encode()
         return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
+
+
+def _find_deletions(
+    manifest: ManifestWriter, declared: TopologySnapshot, round_: Round, *, is_promoted: bool
+) -> list[Deletion]:
+    """Return the restorable queues that ``round_`` found missing. After a promotion, they have other groups."""
+    groups = {queue.key: queue.group for queue in declared.queues}
+    return [
+        Deletion(log.group, log.vhost, log.name, manifest.head.moment, round_.moment)
+        for log in (manifest.archived_logs.queues[group] for group in round_.gone)
+        if not log.delayed and log.base is not None
+        if log.key not in groups or (groups[log.key] != log.group and not is_promoted)
+    ]
 
 
 def _next_round_time(manifest: ManifestWriter) -> float:

@@ -18,6 +18,7 @@ from brokers.features.backups.archive.coverage import MAX_STALENESS_S, Gap
 from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.recovered_queue import RecoveredQueue
 from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.manifest import SavedQueue
 from brokers.features.backups.operations.backup import (
     Recovery,
@@ -195,6 +196,7 @@ def _with_archive(
     Also returns any archiver outage between that default time and the queue's deletion.
     """
     outages = []
+    refresh(row)  # The deletion may be newer than the collector's last poll.
     deletion = row.deleted_queues().filter(vhost=params.vhost, name=params.name).first()
     archive = row.archives.first() if deletion is None else deletion.archive
     if archive is None:

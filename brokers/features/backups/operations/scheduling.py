@@ -12,6 +12,7 @@ from pydantic_core import PydanticCustomError
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.logs import ArchiveConfig
 from brokers.features.backups.archive import runner
 from brokers.features.backups.deletion import expired
 from brokers.features.backups.store import Store
@@ -118,7 +119,7 @@ def _check_limits(values: object, limits: Mapping[str, tuple[object, int, int]])
 
 
 def _unsaved_value_problems(
-    stored: Archive | BackupSchedule | None, expected: Mapping[str, Any]
+    stored: ArchiveConfig | BackupSchedule | None, expected: Mapping[str, Any]
 ) -> Iterator[str]:
     """Yield a sentence for each ``expected`` value, other than None, that the ``stored`` row does not have."""
     for name, value in expected.items():
@@ -220,6 +221,7 @@ class ArchiveParameters(ClusterParameters):
         default=None, title=gettext_noop("Retention (days)"), description="Retention of the archive, in days."
     )
     store: Internal[str] = Field(default="", description="URL of the store. Default: the backup store.")
+    name: Internal[str] = Field(default="", description="An archive in the store to continue.")
     encrypted: Internal[bool | None] = Field(
         default=None, description="Encrypt the archive. Default: if a key is configured."
     )
@@ -228,7 +230,7 @@ class ArchiveParameters(ClusterParameters):
 class SetArchive(OperationType[ArchiveParameters]):
     """Enables, updates or disables continuous archiving. Omitted parameters are unchanged.
 
-    Only management commands can set ``store`` and ``encrypted``.
+    Only management commands can set ``store``, ``name`` and ``encrypted``.
     """
 
     name: ClassVar[str] = "set-archive"
@@ -240,6 +242,7 @@ class SetArchive(OperationType[ArchiveParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ArchiveParameters
     ) -> Plan[ArchiveParameters]:
+        runner.refresh(row)
         current = current_archive(row)
         resolved = params.replace(
             cluster=row.slug,
@@ -265,14 +268,15 @@ class SetArchive(OperationType[ArchiveParameters]):
             runner.disable(row)
             return {"enabled": False, "name": current_archive(row).name}
         archive = runner.enable(
-            row, **params.model_dump(include={"store", "encrypted", "new", *ARCHIVE_LIMITS})
+            row, **params.model_dump(include={"store", "name", "encrypted", "new", *ARCHIVE_LIMITS})
         )
         return {"enabled": True, "name": archive.name}
 
     def verify_result(
         self, cluster: Cluster, params: ArchiveParameters, result: Mapping[str, Any]
     ) -> Iterator[str]:
-        stored = Archive.objects.filter(cluster__slug=params.cluster, enabled=True).first()
+        config = cluster.logs().archive_state().config
+        stored = config if config is not None and config.enabled else None
         if params.enabled:
             yield from _unsaved_value_problems(
                 stored, {"name": result["name"], **params.model_dump(include=set(ARCHIVE_LIMITS))}
@@ -311,10 +315,10 @@ def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]
     if not params.enabled:
         yield _("Continuous archiving will be disabled. Archived data is kept.")
         return
-    if current.pk is None or params.new:
+    if not params.name and (current.pk is None or params.new):
         yield _("A new archive will be started in %(store)s.") % {"store": params.store or Store().url}
     else:
-        yield _("Archive %(name)s will be continued.") % {"name": current.name}
+        yield _("Archive %(name)s will be continued.") % {"name": params.name or current.name}
     yield _(
         "Changes to all durable queues are archived continuously and retained for %(keep_days)s days. Busy "
         "queues get a new base snapshot every %(base_hours)s hours."

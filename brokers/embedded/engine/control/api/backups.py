@@ -16,6 +16,7 @@ from brokers.embedded.engine.control.api.base import (
     Table,
     declare,
 )
+from brokers.embedded.engine.control.archive_rows import ArchiveConfig, ArchiverReport, ArchiveState
 from brokers.embedded.engine.control.rows import Row
 
 MAX_CHUNK_BYTES: Final = 8 << 20
@@ -245,3 +246,24 @@ class ArchiveOpen(Command[BaseSnapshot]):
 
     group: Positive
     index: Natural = 0
+
+
+@declare("archive_state", "read")
+class GetArchiveState(Command[ArchiveState]):
+    """Return the archive's settings. With ``with_archivers``, ask the metadata leader, which also knows those."""
+
+    with_archivers: bool = False
+
+
+@declare("configure_archive", "write", needs_current_metadata=True)
+class ConfigureArchive(Command[None]):
+    """Replace the archive's settings. Fail with ``conflict`` unless ``config`` has a higher revision."""
+
+    config: ArchiveConfig
+
+
+@declare("archiver_heartbeat", "idempotent", timeout_s=2, event=None, needs_current_metadata=True)
+class ArchiverHeartbeat(Command[ArchiveState]):
+    """Acquire, renew or release the lease. The caller holds it if ``writer`` in the result is its token."""
+
+    report: ArchiverReport

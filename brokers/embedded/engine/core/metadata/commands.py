@@ -150,6 +150,11 @@ def set_drain(node: int, drain: Drain) -> Command:
     return {"op": "set_drain", "node": node, "drain": drain}
 
 
+def update_archive(key: str, previous: object, value: object) -> Command:
+    """Build a command that sets a field of the archive's record, if its value still is ``previous``."""
+    return {"op": "update_archive", "key": key, "previous": previous, "value": value}
+
+
 def set_automatic_balance(enabled: bool) -> Command:
     """Build a command that enables or disables automatic rebalancing of queue leaders."""
     return {"op": "set_automatic_balance", "on": enabled}

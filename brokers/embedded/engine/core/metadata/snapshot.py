@@ -74,6 +74,7 @@ def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
         ],
         "nodes": [_field_values(node) for node in state.nodes.values()],
         "automatic_balance": state.automatic_balance,
+        "archive": state.archive,
         "sessions": state.sessions.to_json(),
         "closed_connections": list(state.closed_connections),
         "user_limits": state.user_limits,
@@ -169,6 +170,7 @@ def _load(value: dict[str, Any]) -> MetadataState:
     state.global_parameters = value["global_parameters"]
     state.nodes = {node[0]: NodeInfo(*node) for node in value["nodes"]}
     state.automatic_balance = value["automatic_balance"]
+    state.archive = value.get("archive", {})
     state.sessions = Sessions.from_json(value["sessions"])
     state.closed_connections = dict.fromkeys(value["closed_connections"])
     state.relocated_groups = set(value["relocated_groups"])

@@ -66,6 +66,8 @@ class MetadataState:
         self.nodes: dict[int, NodeInfo] = {}
         self.automatic_balance = True
         """Whether queue leaders are rebalanced automatically."""
+        self.archive: dict[str, object] = {}
+        """The continuous archive's ``config`` and ``writer``. They belong to this site."""
         self.sessions = Sessions()
         self.closed_connections: dict[str, None] = {}
         self.relocated_groups: set[int] = set()

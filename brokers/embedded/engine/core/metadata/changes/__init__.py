@@ -29,6 +29,7 @@ CHANGES: Mapping[str, Change] = {
     "node_gone": cluster.node_gone,
     "node_lost": cluster.node_lost,
     "set_drain": cluster.set_drain,
+    "update_archive": cluster.update_archive,
     "set_automatic_balance": cluster.set_automatic_balance,
     "set_global_parameter": cluster.set_global_parameter,
     "delete_global_parameter": cluster.delete_global_parameter,

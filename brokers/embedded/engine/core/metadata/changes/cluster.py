@@ -189,6 +189,13 @@ def set_drain(state: MetadataState, command: Command) -> tuple[object, list[Even
     return None, [NodeChanged(changed)]
 
 
+def update_archive(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+    key = get_str(command, "key")
+    if is_updated := state.archive.get(key) == command.get("previous"):
+        state.archive[key] = command.get("value")
+    return {"is_updated": is_updated}, []
+
+
 def set_automatic_balance(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
     state.automatic_balance = get_bool(command, "on")
     return None, []
