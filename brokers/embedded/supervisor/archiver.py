@@ -17,7 +17,7 @@ from brokers.embedded.supervisor.discovery import in_daemon_thread
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor
 
 PROCESS_NAME: Final = "archiver"
-POLL_INTERVAL_S: Final = 1.0
+POLL_INTERVAL_S: Final = 2.0
 GRACE_PERIOD_S: Final = 2.0
 """A killed archiver loses only the round in progress, so it need not delay the nodes' shutdown."""
 
