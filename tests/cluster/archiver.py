@@ -24,9 +24,8 @@ def main() -> None:
     archiver.resume()
     while True:
         try:
-            print(
-                archiver.write_round(ArchiveSettings(snapshot_interval_s=5.0, retention_s=3600.0)), flush=True
-            )
+            head = archiver.write_round(ArchiveSettings(snapshot_interval_s=5.0, retention_s=3600.0))
+            print(f"complete={head.complete}", flush=True)
         except ClusterError as error:
             print(error, flush=True)
         time.sleep(0.2)

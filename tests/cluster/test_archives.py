@@ -21,10 +21,11 @@ from django.utils import timezone
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.features.backups import schedule
 from brokers.features.backups.archive import writer
+from brokers.features.backups.archive.manifest import ArchiveHead
 from brokers.features.backups.archive.recovery import ArchiveReader as ArchivedLogs
 from brokers.features.backups.archive.runner import enable
 from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver, ArchiveStatus
+from brokers.features.backups.archive.writer import Archiver
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.backup import Recovery
 from brokers.features.backups.operations.restore import Restore
@@ -67,7 +68,7 @@ def archiver(row: Archive) -> Iterator[Archiver]:
     opened.close()
 
 
-def archive_until(archiver: Archiver, row: Archive, moment: float | None = None) -> ArchiveStatus:
+def archive_until(archiver: Archiver, row: Archive, moment: float | None = None) -> ArchiveHead:
     """Run archiver rounds until everything up to ``moment`` (default: now) is archived."""
     moment = moment or time.time()
     deadline = time.monotonic() + WAIT_TIMEOUT_S

@@ -15,10 +15,10 @@ import pytest
 from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.features.backups.archive import base_snapshots, chunks, log_reader, manifest_writer, scan, writer
-from brokers.features.backups.archive.manifest import create_archive
+from brokers.features.backups.archive.manifest import ArchiveHead, create_archive
 from brokers.features.backups.archive.recovery import ArchiveReader
 from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, ArchiveStatus
+from brokers.features.backups.archive.writer import Archiver, ArchiveSettings
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from tests.console.fakes.cluster import FakeCluster
@@ -96,7 +96,7 @@ class ArchiverHarness:
         archiver.resume(self.round_number)
         return archiver
 
-    def round(self) -> ArchiveStatus:
+    def round(self) -> ArchiveHead:
         """Run one round and record the current queue contents as expected for its timestamp."""
         self.clock.now += 10
         for pending_base in self.archiver._jobs.values():
@@ -190,7 +190,7 @@ def test_idle_round_writes_nothing(harness: ArchiverHarness, tmp_path: Path) -> 
     before = sorted(p for p in tmp_path.rglob("*") if p.name != "head.json")
     first = harness.round()
     again = harness.round()
-    assert (again.round, again.written) == (first.round, 0)
+    assert (again.round, again.written) == (first.round, first.written)
     assert again.complete == harness.clock.now
     assert sorted(p for p in tmp_path.rglob("*") if p.name != "head.json") == before
     harness.check()
@@ -573,11 +573,11 @@ def test_round_size_is_limited(harness: ArchiverHarness, monkeypatch: pytest.Mon
     for number in range(20):
         queue.publish(b"%d" % number)
     status = harness.round()
-    assert status.has_more
+    assert harness.archiver.has_more
     assert status.complete is None
     for _ in range(30):
         status = harness.round()
-    assert not status.has_more
+    assert not harness.archiver.has_more
     harness.check()
 
 

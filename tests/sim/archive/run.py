@@ -21,9 +21,10 @@ from brokers.features.backups.archive import (
     scan,
     writer,
 )
+from brokers.features.backups.archive import store as archive_store
 from brokers.features.backups.archive.manifest import create_archive
 from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.store import ArchiveStore, Fence
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from tests.recovery import recover_contents
@@ -68,6 +69,7 @@ class Run:
         patch_attributes(
             coverage, {"MAX_OPEN_GAPS": rng.choice([1, 50]), "MAX_CLOSED_GAPS": rng.choice([3, 200])}
         )
+        patch_attributes(archive_store, {"time": threads})
         patch_attributes(scan, {"MIN_READ_COST_BYTES": 1})
         thresholds = {
             "MAX_ROUND_BYTES": rng.choice([400, 1 << 20]),
@@ -122,8 +124,10 @@ class Run:
     def _run_archiver(self) -> None:
         """Start one archiver process after another."""
         while self._is_running:
+            self.counts["archiver_started"] += 1
+            fence = Fence(0, str(self.counts["archiver_started"]))
             store = FaultyStore(str(self._root), self._rng, self._write_faults)
-            archiver = writer.Archiver(cast(Cluster, self._source), NAME, "local", KEYS, store)
+            archiver = writer.Archiver(cast(Cluster, self._source), NAME, "local", KEYS, store, fence)
             try:
                 if self._is_archiver_up:
                     archiver.resume(self._known_round)
@@ -145,14 +149,14 @@ class Run:
             self._rounds.append((started_at, time.time()))
         _log.info("%s", status)
         self._known_round = status.round
-        if self._rounds_since_damage is not None and not status.has_more:
+        if self._rounds_since_damage is not None and not archiver.has_more:
             self._rounds_since_damage += 1
         if status.complete is not None and self._is_mounted:
             self._recovery_points.add(status.complete)
             is_exact = status.complete >= started_at
             if not self._check(status.complete, is_exact=is_exact) and self._is_damage_noticed():
                 raise Violation(f"the reported recovery point {status.complete} is not covered")
-        return status.has_more
+        return archiver.has_more
 
     # -- checks ---------------------------------------------------------------------------------------
 

@@ -118,9 +118,9 @@ class ArchiverService:
             logger.info("this machine writes archive %s in %s", config.name, store.url)
             self._archiver.resume(state.last_known_round)
         settings = ArchiveSettings(config.base_hours * 3600.0, config.keep_days * 86_400.0)
-        status = self._archiver.write_round(settings)
-        self._report = replace(self._report, is_ready=True, problem="", round=status.round)
-        return 0.0 if status.has_more else ROUND_INTERVAL_S
+        head = self._archiver.write_round(settings)
+        self._report = replace(self._report, is_ready=True, problem="", round=head.round)
+        return 0.0 if self._archiver.has_more else ROUND_INTERVAL_S
 
     def _open_store(self, config: ArchiveConfig) -> tuple[ArchiveStore, Keys]:
         """Return the store and the keys as this machine is configured. Raises BackupError."""

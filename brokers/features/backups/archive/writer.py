@@ -16,7 +16,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -35,7 +35,13 @@ from brokers.features.backups.archive.coverage import (
     retention_start,
 )
 from brokers.features.backups.archive.log_reader import EntryCompacted, LogReader
-from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Deletion, Round
+from brokers.features.backups.archive.manifest import (
+    ArchivedLogStart,
+    ArchiveHead,
+    BaseSnapshot,
+    Deletion,
+    Round,
+)
 from brokers.features.backups.archive.manifest_writer import ManifestWriter
 from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.retention import prune
@@ -74,24 +80,6 @@ class ArchiveSettings:
     retention_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class ArchiveStatus:
-    """The progress of an archive after an archiving round.
-
-    ``complete`` is the time up to which all queues are archived, or None if they never were. ``has_more``
-    means that the next round should start immediately.
-    """
-
-    complete: float | None
-    earliest: float | None
-    round: int
-    behind: int
-    queues: int
-    has_more: bool
-    timeline: int = 1
-    gaps: Sequence[Gap] = ()
-
-
 class Archiver:
     """Creates or resumes the archive ``name`` and copies new Raft log entries into it."""
 
@@ -104,6 +92,8 @@ class Archiver:
         store: ArchiveStore,
         fence: Fence | None = None,
     ) -> None:
+        self.has_more = False
+        """True if the next round should start immediately."""
         self._fence = fence or Fence()
         self._cluster_name = cluster_name
         self._logs = cluster.logs()
@@ -156,8 +146,8 @@ class Archiver:
             job.stop_requested = True
         self._snapshot_writer.close()
 
-    def write_round(self, settings: ArchiveSettings) -> ArchiveStatus:
-        """Archive the new entries of all logs.
+    def write_round(self, settings: ArchiveSettings) -> ArchiveHead:
+        """Archive the new entries of all logs, and return the new head.
 
         Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
         """
@@ -168,14 +158,14 @@ class Archiver:
             scan.check()
             for group in groups - set(manifest.archived_logs.queues):
                 self._cancel_snapshot(group)
-            status = self._write_round(manifest, settings)
+            self._write_round(manifest, settings)
         except BackupError:
             self._open_archive = None  # The round may be partly written, so only the store knows the state.
             raise
-        self._last_known_round = status.round
-        return status
+        self._last_known_round = manifest.head.round
+        return manifest.head
 
-    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> ArchiveStatus:
+    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
         moment = _next_round_time(manifest)
         read_indexes = {
             group: archived_log.end for group, archived_log in manifest.archived_logs.queues.items()
@@ -194,7 +184,7 @@ class Archiver:
         if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
         restarts = self._find_restarts(manifest, declared, boots)
-        round_, has_more = self._build_round(
+        round_, self.has_more = self._build_round(
             manifest, declared, moment, first_heads, heads, restarts, settings
         )
         deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
@@ -216,17 +206,6 @@ class Archiver:
             self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
             since = retention_start(manifest.head.gaps, moment, settings.retention_s)
             prune(self._store, self._keys, manifest, since, self._folders_in_progress)
-        head, queues = manifest.head, len(manifest.archived_logs.queues)
-        return ArchiveStatus(
-            head.complete,
-            head.earliest,
-            head.round,
-            head.behind,
-            queues,
-            has_more,
-            head.timeline,
-            head.gaps,
-        )
 
     def _poll_topology(self, read_indexes: Mapping[int, int]) -> tuple[TopologySnapshot, _Heads]:
         """Fetch the cluster's definitions and the end (head) of each Raft group's log.
