@@ -20,6 +20,7 @@ from brokers.embedded.supervisor.background import start_in_background, stop_in_
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.features.backups.archive import runner as archives
 from brokers.features.backups.archive.manifest_writer import verify_archive_identity
+from brokers.features.backups.archive.recovery import ArchiveReader
 from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.restore_queue import RestoreQueue
@@ -30,6 +31,7 @@ from tests.cluster.harness import Cluster, free_base_port
 from tests.cluster.stack import SupervisedCluster
 from tests.cluster.test_archives import bodies, get_and_ack, publish, recover
 from tests.operations import run_to_success
+from tests.recovery import recover_contents
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.django_db
@@ -109,8 +111,8 @@ StartArchiver = Callable[..., subprocess.Popen[bytes]]
 def start_archiver(settings: Any) -> Iterator[StartArchiver]:
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(**variables: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "brokers.features.backups.archive", str(settings.MQ_HOME)]
+    def start(home: Path | None = None, **variables: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "brokers.features.backups.archive", str(home or settings.MQ_HOME)]
         environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "", **variables}
         processes.append(
             subprocess.Popen(command, cwd=PROJECT_ROOT, env=environment, preexec_fn=terminate_with_parent())
@@ -180,3 +182,64 @@ def test_writer_whose_store_fails_is_replaced(
     mount.unlink()
     until(lambda: logs.archive_state().writer != first_writer, "the other archiver has the lease")
     wait_until_archived(archive)
+
+
+def test_archive_follows_the_primary_site(
+    make_cluster: Callable[..., Cluster], settings: Any, start_archiver: StartArchiver
+) -> None:
+    site_a, site_b = make_cluster(1).start(), make_cluster(1).start()
+    settings.MQ_HOME, row = site_a.config.home, Row.objects.get(slug="local")
+    archive = archives.enable(row)
+    config = row.adapter().logs().archive_state().config
+    assert config is not None
+    start_archiver(site_a.config.home)
+    start_archiver(site_b.config.home)
+    publish(site_a, "orders", [b"0", b"1", b"2"])
+    get_and_ack(site_a, "orders", 1)
+    expected = {wait_until_archived(archive): [b"1", b"2"]}
+
+    def wait_until_replicated(standby: Cluster) -> None:
+        started_at = time.monotonic()
+
+        def is_current() -> bool:
+            status = standby.control.send(api.StandbyStatus())
+            lag_s = status.recovery_point_s
+            return status.promotable and lag_s is not None and lag_s < time.monotonic() - started_at - 1
+
+        until(is_current, "the standby has caught up")
+
+    def wait_until_active(site: Cluster) -> None:
+        until(lambda: site.control.send(api.StandbyStatus()).is_active, "the site is active")
+
+    site_b.control.send(api.StandbyFollow(site_a.control.send(api.StandbyInvite())["invitation"]))
+    assert site_b.control.send(api.GetArchiveState()).config is None
+    site_b.control.send(api.ConfigureArchive(config))
+    wait_until_replicated(site_b)
+    publish(site_a, "orders", [b"3"])
+    get_and_ack(site_a, "orders", 1)
+    expected[wait_until_archived(archive)] = [b"2", b"3"]
+
+    site_a.control.send(api.StandbySwitchover(1))
+    wait_until_active(site_b)
+    publish(site_b, "orders", [b"4"])
+    get_and_ack(site_b, "orders", 1)
+    expected[wait_until_archived(archive)] = [b"3", b"4"]
+
+    # Site A is promoted by force, while site B does not respond. B's archiver keeps running.
+    wait_until_replicated(site_a)
+    site_b.pause("node1")
+    site_a.control.send(api.StandbyPromote(site_a.control.send(api.StandbyStatus()).epoch))
+    wait_until_active(site_a)
+    publish(site_a, "orders", [b"5"])
+    expected[wait_until_archived(archive)] = [b"3", b"4", b"5"]
+    site_b.resume("node1")
+    until(lambda: site_b.control.send(api.StandbyStatus()).role == "fenced", "site B is fenced")
+    get_and_ack(site_a, "orders", 1)
+    expected[wait_until_archived(archive)] = [b"4", b"5"]
+
+    reader = ArchiveReader(ArchiveStore(), archive.name, Keys.load())
+    assert (reader.head.epoch, reader.head.timeline) == (site_a.control.send(api.StandbyStatus()).epoch, 3)
+    assert {moment: recover_contents(reader, moment)["orders"] for moment in expected} == expected
+    archives.refresh(row)
+    assert not row.deleted_queues().exists()
+    assert "damage" not in {gap.reason for gap in reader.head.gaps}
