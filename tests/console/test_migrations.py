@@ -156,6 +156,8 @@ def test_backup_from_before_archive_coverage_is_converted(old_database: Path, mi
     with closing(sqlite3.connect(old_database)) as database:
         database.executescript(UNDO_ARCHIVE_COVERAGE)
     pre_release_database.convert(old_database)
+    result = run_python(old_database.parent, f"import django; django.setup(){READ_CONVERTED}")
+    assert result.returncode == 0, result.stderr
     assert read_schema(old_database) == read_schema(migrated)
 
 

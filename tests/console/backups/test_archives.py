@@ -287,6 +287,9 @@ def test_an_encrypted_archive_needs_its_key(
     monkeypatch.delenv("MQ_BACKUP_KEY")
     with pytest.raises(CommandError, match="set MQ_BACKUP_KEY"):
         call_command("archive", "on")
+    monkeypatch.setenv("MQ_BACKUP_KEY", "another key that is long enough")
+    with pytest.raises(CommandError, match="signed with another key"):
+        call_command("archive", "on")
 
 
 def test_a_cluster_without_logs_has_no_archive(

@@ -235,7 +235,8 @@ def enable(
         row = Archive(cluster=cluster, name=f"archive-{cluster.slug}-{secrets.token_hex(4)}", store=store)
         row.encrypted = Keys.load().encrypting is not None if encrypted is None else encrypted
         create_archive(ArchiveStore(row.store or None), archive_keys(row), row.name)
-    archive_keys(row)  # raises if the key is missing
+    # With another key than the archive's, the new settings would lock out all archivers.
+    verify_archive_identity(ArchiveStore(row.store or None), archive_keys(row), row.name)
     return _configure(row, enabled=True, base_hours=base_hours, keep_days=keep_days)
 
 
