@@ -8,6 +8,9 @@ from collections.abc import Mapping
 
 from brokers.adapters.embedded.calls import ControlCalls
 from brokers.adapters.interfaces.logs import (
+    ArchiveConfig,
+    ArchiverReport,
+    ArchiveState,
     LogChunk,
     LoggedQueue,
     LogHead,
@@ -31,8 +34,9 @@ class EmbeddedLogs(ControlCalls, Logs):
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         response = self._call(api.ArchiveTopology(), node)
         queues = [LoggedQueue(*row) for row in response["queues"]]
+        site = response["epoch"], response["is_writable"]
         return TopologySnapshot(
-            response["cluster"], response["index"], response["definitions"], response["nodes"], queues
+            response["cluster"], response["index"], response["definitions"], response["nodes"], queues, *site
         )
 
     def read(self, node: str, group: int, first: int, last: int, skip: int, max_bytes: int) -> LogChunk:
@@ -43,3 +47,12 @@ class EmbeddedLogs(ControlCalls, Logs):
         response = self._call(api.ArchiveOpen(group, index), node)
         state = zlib.decompress(base64.b64decode(response["state"]))
         return QueueSnapshot(response["index"], state, response["messages"], response["bytes"])
+
+    def archive_state(self) -> ArchiveState:
+        return self._call(api.GetArchiveState(with_archivers=True))
+
+    def configure_archive(self, config: ArchiveConfig) -> None:
+        self._call(api.ConfigureArchive(config))
+
+    def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
+        return self._call(api.ArchiverHeartbeat(report))

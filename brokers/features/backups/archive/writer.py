@@ -6,7 +6,8 @@ round started is therefore included unless it was already settled, and a message
 queues is never missing from both.
 
 A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
-another history than the archive, for example after a rollback of its data, and a new timeline starts.
+another history than the archive, for example after a rollback of its data, and a new timeline starts. So does
+every promotion of a site.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -34,17 +35,24 @@ from brokers.features.backups.archive.coverage import (
     retention_start,
 )
 from brokers.features.backups.archive.log_reader import EntryCompacted, LogReader
-from brokers.features.backups.archive.manifest import ArchivedLogStart, BaseSnapshot, Round
+from brokers.features.backups.archive.manifest import (
+    ArchivedLogStart,
+    ArchiveHead,
+    BaseSnapshot,
+    Deletion,
+    Round,
+)
 from brokers.features.backups.archive.manifest_writer import ManifestWriter
 from brokers.features.backups.archive.queue_index import ArchivedLog
 from brokers.features.backups.archive.retention import prune
 from brokers.features.backups.archive.scan import IntegrityScan
-from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.store import ArchiveStore, Fence
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.manifest import File
 from brokers.features.backups.parts import put_file
 from brokers.features.backups.signing import canonical_json
+from brokers.utils.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
@@ -58,8 +66,10 @@ READ_RETRY_S: Final = 30.0
 """A log that no replica can read for this long, as after damage to an entry, restarts from a snapshot."""
 
 _Heads = Mapping[int, LogHead]
-DeletionListener = Callable[[Sequence[ArchivedLog], float, float], None]
-"""Receives the deleted queues, the last archived time, and the time of the round that found them missing."""
+
+
+class SiteChanged(ClusterError):
+    """The site is not the primary of the archiver's epoch. Only a new ``Archiver`` can continue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,25 +78,6 @@ class ArchiveSettings:
 
     snapshot_interval_s: float
     retention_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class ArchiveStatus:
-    """The progress of an archive after an archiving round.
-
-    ``complete`` is the time up to which all queues are archived, or None if they never were. ``has_more``
-    means that the next round should start immediately.
-    """
-
-    complete: float | None
-    earliest: float | None
-    round: int
-    behind: int
-    queues: int
-    written: int
-    has_more: bool
-    timeline: int = 1
-    gaps: Sequence[Gap] = ()
 
 
 class Archiver:
@@ -99,9 +90,11 @@ class Archiver:
         cluster_name: str,
         keys: Keys,
         store: ArchiveStore,
-        on_deleted: DeletionListener | None = None,
+        fence: Fence | None = None,
     ) -> None:
-        self._on_deleted = on_deleted
+        self.has_more = False
+        """True if the next round should start immediately."""
+        self._fence = fence or Fence()
         self._cluster_name = cluster_name
         self._logs = cluster.logs()
         self._reader = LogReader(self._logs)
@@ -130,7 +123,7 @@ class Archiver:
         self._next_prune_at = 0.0
 
     def resume(self, last_known_round: int = 0) -> None:
-        """Open the existing archive. ``last_known_round`` is the last archiving round that this console wrote.
+        """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
 
         Raises BackupError if the store does not have the archive, or it is signed with another key.
         """
@@ -142,7 +135,7 @@ class Archiver:
             self._cancel_snapshot(group)
         self._written = None
         manifest = ManifestWriter.open(
-            self._store, self._keys, self._name, self._cluster_name, self._last_known_round
+            self._store, self._keys, self._name, self._cluster_name, self._last_known_round, self._fence
         )
         self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
@@ -153,8 +146,8 @@ class Archiver:
             job.stop_requested = True
         self._snapshot_writer.close()
 
-    def write_round(self, settings: ArchiveSettings) -> ArchiveStatus:
-        """Archive the new entries of all logs.
+    def write_round(self, settings: ArchiveSettings) -> ArchiveHead:
+        """Archive the new entries of all logs, and return the new head.
 
         Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
         """
@@ -165,14 +158,14 @@ class Archiver:
             scan.check()
             for group in groups - set(manifest.archived_logs.queues):
                 self._cancel_snapshot(group)
-            status = self._write_round(manifest, settings)
+            self._write_round(manifest, settings)
         except BackupError:
             self._open_archive = None  # The round may be partly written, so only the store knows the state.
             raise
-        self._last_known_round = status.round
-        return status
+        self._last_known_round = manifest.head.round
+        return manifest.head
 
-    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> ArchiveStatus:
+    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
         moment = _next_round_time(manifest)
         read_indexes = {
             group: archived_log.end for group, archived_log in manifest.archived_logs.queues.items()
@@ -183,14 +176,18 @@ class Archiver:
         # A node that has restarted between the polls may have had another history in the first one.
         running = {node for node, boot in boots.items() if self._reader.boots.get(node) == boot}
         first_heads = {group: head for group, head in first_heads.items() if head.node in running}
-        if declared.cluster != manifest.segment.cluster_id:
+        if not declared.is_writable or declared.epoch != self._fence.epoch:
+            raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
+        # The step from epoch 0 to 1 only adds a standby. Every other step is a promotion.
+        is_promoted = declared.epoch > max(manifest.head.epoch, 1)
+        manifest.head = replace(manifest.head, epoch=declared.epoch)
+        if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
         restarts = self._find_restarts(manifest, declared, boots)
-        round_, has_more = self._build_round(
+        round_, self.has_more = self._build_round(
             manifest, declared, moment, first_heads, heads, restarts, settings
         )
-        # Before the round is stored, so that a crash in between repeats the report instead of losing it.
-        self._report_deletions(manifest, declared, round_)
+        deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
         keys: dict[int, Key] = {METADATA_GROUP: ALL_QUEUES} | {
             queue.group: queue.key for queue in declared.queues
         }
@@ -203,24 +200,12 @@ class Archiver:
         is_new_timeline = "timeline" in restarts.values()
         if is_new_timeline:
             logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
-        written = manifest.append(round_, lagging, is_new_timeline=is_new_timeline)
+        manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
         self._written = declared
         if time.monotonic() >= self._next_prune_at:
             self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
             since = retention_start(manifest.head.gaps, moment, settings.retention_s)
             prune(self._store, self._keys, manifest, since, self._folders_in_progress)
-        head, queues = manifest.head, len(manifest.archived_logs.queues)
-        return ArchiveStatus(
-            head.complete,
-            head.earliest,
-            head.round,
-            head.behind,
-            queues,
-            written,
-            has_more,
-            head.timeline,
-            head.gaps,
-        )
 
     def _poll_topology(self, read_indexes: Mapping[int, int]) -> tuple[TopologySnapshot, _Heads]:
         """Fetch the cluster's definitions and the end (head) of each Raft group's log.
@@ -276,22 +261,6 @@ class Archiver:
             ):
                 self._cancel_snapshot(group)
         return restarts
-
-    def _report_deletions(self, manifest: ManifestWriter, declared: TopologySnapshot, round_: Round) -> None:
-        if self._on_deleted is None or not round_.gone:
-            return
-        current = {(queue.group, queue.key) for queue in declared.queues}
-        archived_logs = [
-            archived_log
-            for group in round_.gone
-            if (group, (archived_log := manifest.archived_logs.queues[group]).key) not in current
-        ]
-        if deleted := [
-            archived_log
-            for archived_log in archived_logs
-            if not archived_log.delayed and archived_log.base is not None
-        ]:
-            self._on_deleted(deleted, manifest.head.moment, round_.moment)
 
     def _build_round(
         self,
@@ -483,6 +452,19 @@ class Archiver:
             return None
         raw = json.dumps(declared.definitions).encode()
         return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
+
+
+def _find_deletions(
+    manifest: ManifestWriter, declared: TopologySnapshot, round_: Round, *, is_promoted: bool
+) -> list[Deletion]:
+    """Return the restorable queues that ``round_`` found missing. After a promotion, they have other groups."""
+    groups = {queue.key: queue.group for queue in declared.queues}
+    return [
+        Deletion(log.group, log.vhost, log.name, manifest.head.moment, round_.moment)
+        for log in (manifest.archived_logs.queues[group] for group in round_.gone)
+        if not log.delayed and log.base is not None
+        if log.key not in groups or (groups[log.key] != log.group and not is_promoted)
+    ]
 
 
 def _next_round_time(manifest: ManifestWriter) -> float:

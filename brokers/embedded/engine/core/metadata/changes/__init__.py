@@ -54,6 +54,7 @@ CHANGES: Mapping[str, Change] = {
     "node_lost": cluster.node_lost,
     "set_drain": cluster.set_drain,
     "set_automatic_balance": cluster.set_automatic_balance,
+    "update_archive": cluster.update_archive,
     "delete_queues_of_connection": topology.delete_queues_of_connection,
     "set_replicas": topology.set_replicas,
     "change_site": standby.change_site,
