@@ -20,7 +20,7 @@ from pathlib import Path
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import rabbitmq, report, results, runner
-from tests.bench.cases import FEATURES, TABLE
+from tests.bench.cases import SECTIONS
 from tests.bench.workloads import Limits
 
 
@@ -37,6 +37,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--setup-limit", type=float, default=Limits.setup_s, help="seconds for a setup (default: %(default)s)"
     )
     add("--max-point", type=int, default=math.inf, help="omit the points of a sweep above this value")
+    add("--standby-scale", type=float, default=1.0, help="factor for the standby rows' rate and queues")
     add("--no-rabbitmq", action="store_true", help="measure only mqconsole")
     add("--output", type=Path, default=PROJECT_ROOT / "docs", help="directory of the results (default: docs)")
     add("--render", action="store_true", help="measure nothing; write the page from the stored results")
@@ -58,6 +59,7 @@ def describe_conditions(limits: Limits, *, has_rabbitmq: bool) -> dict[str, str]
         "RabbitMQ": rabbitmq.REFERENCE.exact_version() if has_rabbitmq else "not measured",
         "Measurement": f"{limits.seconds:g} s after a warm-up of {limits.warmup_s:.2g} s",
         "Setup limit": f"{limits.setup_s:g} s",
+        **({} if limits.standby_scale == 1 else {"Scale of the standby rows": f"{limits.standby_scale:g}"}),
     }
 
 
@@ -69,7 +71,7 @@ def measure(options: argparse.Namespace, path: Path) -> results.Results:
     # The generator needs a descriptor for each connection, and so do the brokers, which inherit the limit.
     _, max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_descriptors, 65_536), max_descriptors))
-    limits = Limits(options.seconds, options.setup_limit)
+    limits = Limits(options.seconds, options.setup_limit, standby_scale=options.standby_scale)
     steps = runner.plan(options.only, options.runs, has_rabbitmq=has_rabbitmq, max_point=options.max_point)
     stored = results.load(path)
     conditions = describe_conditions(limits, has_rabbitmq=has_rabbitmq)
@@ -83,11 +85,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     measured = {} if options.render else measure(options, path)
     stored = results.load(path)
     report.write(stored, options.output)
-    for cases in (TABLE, FEATURES):
+    for cases in SECTIONS.values():
         if table := report.render_targets(cases, stored if options.render else measured):
             print(f"\n{table}")
     print(f"\nWrote {path} and {options.output / report.PAGE_FILE}")
-    rows = [case for case in (*TABLE, *FEATURES) if case.key in measured]
+    rows = [case for cases in SECTIONS.values() for case in cases if case.key in measured]
     return int(any(measured[case.key].error(results.MQCONSOLE) for case in rows))
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
-from tests.bench import delivery_rate, message_groups
+from tests.bench import delivery_rate, message_groups, standby
 from tests.bench.deployments import Starter, on_five_nodes, on_loopback
 from tests.bench.machines import ROUND_TRIP_MS, on_machines
 from tests.bench.results import CLASSIC, DISK, MQCONSOLE, RABBITMQ, Metrics
@@ -53,6 +53,8 @@ class Case:
     """The number of timed measurements in one run, for the estimate of the remaining time."""
     setup_s: float = 0
     """The expected setup time, for the same estimate."""
+    notes: Mapping[str, str] = field(default_factory=dict)
+    """The labels of further metrics, which are listed below the table."""
 
 
 def _throughput(workload: Workload) -> Callable[[Trial], Metrics]:
@@ -173,6 +175,56 @@ FEATURES: Final = (
         setup_s=10,
     ),
 )
+
+_standby_case: Final = partial(Case, subjects=[MQCONSOLE], needs_new_cluster=True, setup_s=5)
+
+STANDBY: Final = (
+    _standby_case(
+        "standby-recovery-point",
+        f"Recovery point at {standby.RATE:,} messages/s, p99",
+        standby.measure_recovery_point,
+        "observed_p99_ms",
+        [Target(1000, None, is_max=True)],
+        max_runs=1,
+        phases=standby.RECOVERY_POINT_PHASES,
+        notes={"observed_p50_ms": "median", "reported_p99_ms": "p99 of the reported `recovery_point_s`"},
+    ),
+    _standby_case(
+        "standby-promotion",
+        f"Forced promotion to first confirm, with {standby.QUEUES:,} queues and {standby.MESSAGES:,} messages",
+        standby.measure_promotion,
+        "first_confirm_ms",
+        [Target(5000, None, is_max=True)],
+        max_runs=1,
+        setup_s=90,
+        notes={"all_queues_ms": "until every queue has confirmed", "first_sync_ms": "first sync"},
+    ),
+    _standby_case(
+        "standby-switchover",
+        "Client outage in a switchover",
+        standby.measure_switchover,
+        "outage_ms",
+        [Target(3000, None, is_max=True)],
+    ),
+    *(
+        _standby_case(
+            key,
+            f"Additional CPU time per message on the primary, at {load}",
+            partial(standby.measure_cpu, saturates=saturates),
+            "added_percent",
+            [Target(15, None, is_max=True)],
+            phases=3,
+            notes={"with_us": "with a standby", "without_us": "without"},
+        )
+        for key, load, saturates in (
+            ("standby-cpu", f"{standby.RATE:,} messages/s", False),
+            ("standby-cpu-saturated", "max throughput", True),
+        )
+    ),
+)
+
+SECTIONS: Final = {"table": TABLE, "features": FEATURES, "standby": STANDBY}
+"""The tables with targets, by their name in ``--only`` and in the markers of the page."""
 
 
 @dataclass(frozen=True)

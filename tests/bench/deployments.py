@@ -64,6 +64,8 @@ class Deployment:
     round_trip_ms: float | None = None
     retained_queues: int = 0
     """The number of queues that the earlier points of a sweep have left for the next one."""
+    cluster: Cluster | None = None
+    """The harness of an mqconsole cluster."""
 
     def suspend(self) -> None:
         """Stop all processes, so that they use no CPU time while another cluster is measured."""
@@ -116,7 +118,10 @@ def from_cluster(cluster: Cluster) -> Deployment:
         Node(cluster.node(name).amqp, partial(process_tree, cluster.pid(name))) for name in cluster.names
     ]
     return Deployment(
-        nodes, cluster.wait_until_complete, lambda queue: cluster.names.index(cluster.leader(queue))
+        nodes,
+        cluster.wait_until_complete,
+        lambda queue: cluster.names.index(cluster.leader(queue)),
+        cluster=cluster,
     )
 
 

@@ -118,9 +118,11 @@ class Publisher(Connection):
         self._confirmed_early: set[int] = set()
         body = rawclient.body_frames(b"x" * size)
         self._tail = body[_BODY_START_BYTES:]
-        self._heads = cycle(
-            [rawclient.publish_head(*target, size) + body[: _FRAME_START.size] for target in targets]
-        )
+        heads = {
+            target: rawclient.publish_head(*target, size) + body[: _FRAME_START.size]
+            for target in set(targets)
+        }
+        self._heads = cycle([heads[target] for target in targets])
 
     def publish(self, count: int, due_ns: int) -> None:
         self.due_ns += [due_ns] * count

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Final
 
 from tests.bench import plots
-from tests.bench.cases import FEATURES, SWEEPS, TABLE, Case, Sweep, Target
+from tests.bench.cases import SECTIONS, SWEEPS, TABLE, Case, Sweep, Target
 from tests.bench.results import CLASSIC, DISK, LABELS, MQCONSOLE, RABBITMQ, SETUP_TIMED_OUT, Result, Results
 
 PAGE_FILE: Final = "performance.md"
 NO_RESULTS: Final = "No results are stored. Run `make bench`."
 BROKERS: Final = (MQCONSOLE, RABBITMQ)
-UNITS: Final = {"rate": "/s", "ms": " ms", "percent": " %", "mb": " MB"}
+UNITS: Final = {"rate": "/s", "ms": " ms", "us": " µs", "percent": " %", "mb": " MB"}
 """The unit for the last word of a metric's name."""
 HEADROOM: Final = 0.5
 """The fraction of the measured max rate that a sustained load should stay below."""
@@ -107,6 +107,9 @@ def render_targets(cases: Sequence[Case], results: Results) -> str:
             for reference in (CLASSIC, DISK)
             if (ratio := _ratio(result, case.metric, reference))
         ]
+        if case.notes and result.values(MQCONSOLE, case.metric):
+            values = (f"{label}: {_cell(result, MQCONSOLE, metric)}" for metric, label in case.notes.items())
+            notes.append(f"- {case.title} ({'; '.join(values)}).")
     header = ["Workload", LABELS[MQCONSOLE], *[LABELS[RABBITMQ], "Ratio"] * is_compared, "Target", "Result"]
     problems = _problems((case.title, result) for case, result in measured)
     return _paragraphs(_table(header, rows), "\n".join(filter(None, [*notes, problems])))
@@ -225,9 +228,8 @@ def _conditions(results: Results) -> str:
 def render_parts(results: Results) -> dict[str, str]:
     """Return the Markdown of each generated part, by the name in its markers."""
     parts = {
-        "table": render_targets(TABLE, results),
+        **{name: render_targets(cases, results) for name, cases in SECTIONS.items()},
         "details": _details(results),
-        "features": render_targets(FEATURES, results),
         "sweeps": _paragraphs(*(_sweep(sweep, results) for sweep in SWEEPS)),
         "capacity": _capacity(results),
         "losses": _losses(results),

@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
-from tests.bench.cases import FEATURES, LARGE_MESSAGE_BYTES, SWEEPS, TABLE, Case, Sweep
+from tests.bench.cases import LARGE_MESSAGE_BYTES, SECTIONS, SWEEPS, Case, Sweep
 from tests.bench.deployments import Pool, Starter
 from tests.bench.load import MeasurementError
 from tests.bench.machines import on_machines
@@ -21,10 +21,10 @@ from tests.bench.workloads import Limits, Trial, measure_disk
 from tests.cluster.machines import unavailable_reason
 
 SELECTORS: Final = (
-    "table",
-    "features",
+    *SECTIONS,
     "sweeps",
-    *(entry.key for entries in (TABLE, FEATURES, SWEEPS) for entry in entries),
+    *(entry.key for entries in SECTIONS.values() for entry in entries),
+    *(sweep.key for sweep in SWEEPS),
 )
 EXPECTED_START_S: Final = {MQCONSOLE: 3.0, RABBITMQ: 20.0}
 MAX_ERROR_CHARACTERS: Final = 200
@@ -48,7 +48,7 @@ class Step:
 def plan(only: Collection[str], runs: int, *, has_rabbitmq: bool, max_point: float) -> list[Step]:
     """Return the steps for the ``SELECTORS`` in ``only``, or for everything if it is empty."""
     steps: list[Step] = []
-    for section, cases in (("table", TABLE), ("features", FEATURES)):
+    for section, cases in SECTIONS.items():
         for case in cases:
             if not only or section in only or case.key in only:
                 steps += _row_steps(case, min(runs, case.max_runs or runs))

@@ -38,6 +38,8 @@ class Limits:
     """The time for declaring queues, connecting, or building a backlog."""
     response_s: float = 30.0
     """The time for a reply, and for the outstanding confirms and deliveries after a measurement."""
+    standby_scale: float = 1.0
+    """The factor for the rate and the number of queues in the measurements with a standby."""
 
     @property
     def warmup_s(self) -> float:
