@@ -52,6 +52,7 @@ ALL_OPTIONS: Final = {
         "antiAffinity": "hard",
         "zoneSpread": "hard",
     },
+    "standby": {"enabled": True, "service": POD_OPTIONS["service"]},
     "shrinkJob": {"run": "always", "podAnnotations": {"a": "b"}},
     "console": {
         **POD_OPTIONS,
@@ -115,6 +116,7 @@ def test_chart_has_the_version_of_the_release() -> None:
     [
         ("broker.replicas=8", "/broker/replicas"),
         ("broker.replicaCount=5", "replicaCount"),
+        ("standby.service.type=Ingress", "/standby/service/type"),
         ("auth.username=guest", "cannot be guest"),
         ("fullnameOverride=mq.prod", "not a valid name for a Service"),
         ("console.replicas=2", "cannot share a volume"),
@@ -139,6 +141,26 @@ def test_the_password_of_applications_administers_nothing() -> None:
     }
     assert {"name": "MQ_DEFAULT_USER_TAGS", "value": "none"} in variables["StatefulSet"]
     assert {"name": "MQ_BROKER_SIGN_IN", "value": "no"} in variables["Deployment"]
+
+
+def test_only_the_standby_service_exposes_the_cluster_port() -> None:
+    def render(*options: str) -> dict[tuple[str, str], Any]:
+        command = [require_tool("helm"), "template", "mqconsole", str(CHART), "--set=auth.existingSecret=a"]
+        manifests = filter(None, yaml.safe_load_all(execute([*command, *options]).stdout))
+        return {
+            (manifest["kind"], manifest["metadata"]["name"]): manifest["spec"]
+            for manifest in manifests
+            if "spec" in manifest
+        }
+
+    paired = render("--set=standby.enabled=true,standby.service.loadBalancerSourceRanges={10.0.0.0/8}")
+    service = paired.pop(("Service", "mqconsole-site"))
+    assert paired == render(), "enabling the Service must not restart a pod"
+    pod = paired["StatefulSet", "mqconsole"]["template"]
+    assert service["selector"] == pod["metadata"]["labels"]
+    assert (service["type"], service["loadBalancerSourceRanges"]) == ("LoadBalancer", ["10.0.0.0/8"])
+    (port,) = service["ports"]
+    assert {"name": port["targetPort"], "containerPort": 25672} in pod["spec"]["containers"][0]["ports"]
 
 
 def test_empty_values_can_be_null() -> None:

@@ -111,6 +111,15 @@ broker:
   affinity: {}
   topologySpreadConstraints: []
 
+# A Service for the cluster port, through which a primary and its standby site reach each other. Enable it on both.
+standby:
+  enabled: false
+  service:
+    type: LoadBalancer
+    annotations: {}
+    # The networks of the other site. If this is empty, every client that reaches the load balancer can connect.
+    loadBalancerSourceRanges: []
+
 # The hook Job that moves replicas off the surplus nodes and removes those nodes, before their pods are deleted.
 shrinkJob:
   # "auto" runs it if broker.replicas is lower than in the running StatefulSet. "helm template" cannot detect that,

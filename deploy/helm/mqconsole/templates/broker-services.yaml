@@ -38,3 +38,24 @@ spec:
     - {name: amqps, port: 5671, targetPort: amqps}
     - {name: management-tls, port: 15671, targetPort: management-tls}
     {{- end }}
+{{- if .Values.standby.enabled }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "mqconsole.fullname" . }}-site
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "mqconsole.labels" (list . "site") | nindent 4 }}
+  {{- with .Values.standby.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  {{- include "mqconsole.serviceType" .Values.standby.service | nindent 2 }}
+  # Any ready node can answer for its site.
+  selector:
+    {{- include "mqconsole.selectorLabels" (list . "broker") | nindent 4 }}
+  ports:
+    - {name: cluster, port: 25672, targetPort: cluster}
+{{- end }}
