@@ -85,8 +85,8 @@ class QueueLifecycle:
 
     def site_changed(self, before: Site, after: Site) -> None:
         """Disconnect the clients of a site that has stopped, and restart its queues in their new mode."""
-        # Epoch 1 starts with the first pairing, not with a promotion, so the primary's clients are not affected.
-        if (before.is_writable, max(1, before.epoch)) == (after.is_writable, max(1, after.epoch)):
+        # A snapshot can skip whole epochs. Epoch 1 only means that the cluster has got its first standby.
+        if before.is_writable == after.is_writable and after.epoch in (1, before.epoch):
             return
         if not after.is_writable:
             self._broker.disconnect_applications(after.refusal())
