@@ -46,7 +46,9 @@ MAX_POLL_BYTES: Final = 8 << 20
 """The entries that one node of the primary returns in a round. Its last entry may exceed this."""
 LARGE_DATA_BYTES: Final = 16 << 10
 """The event loop runs after the entries of a queue that exceed this."""
-MAX_CONCURRENT_COPIES: Final = 8
+MAX_CONCURRENT_COPIES: Final = 256
+"""Includes the base snapshots that wait for a transfer, which starts as soon as another ends, not with a round."""
+MAX_TRANSFERS: Final = 16
 PROGRESS_INTERVAL_S: Final = 1.0
 """The interval at which the last complete round is committed, unless the lag limit needs a shorter one."""
 RECHECK_INTERVAL_S: Final = 30.0
@@ -105,6 +107,7 @@ class Follower(SiteComponent):
         self._staged: dict[int, int] = {}
         """The local queue that each source's staging queue will replace."""
         self._copies: dict[int, tuple[BaseSnapshotCopy, asyncio.Task[None]]] = {}
+        self._transfers = asyncio.Semaphore(MAX_TRANSFERS)
         self._led_groups: dict[int, list[int]] = {}
         """The sources that each node of the primary leads."""
         self._recheck_at = self._committed_at = 0.0
@@ -431,8 +434,12 @@ class Follower(SiteComponent):
             copy = BaseSnapshotCopy(
                 source, position, self._link, self._standby_queues, lambda: self._alarms.blocked
             )
-            self._copies[group] = copy, asyncio.create_task(copy.run())
+            self._copies[group] = copy, asyncio.create_task(self._transfer(copy))
             self._unsent.add(group)
+
+    async def _transfer(self, copy: BaseSnapshotCopy) -> None:
+        async with self._transfers:
+            await copy.run()
 
     def _collect_copies(self) -> None:
         """Take over the finished base snapshots. This precedes the poll, because they contain settlements."""
