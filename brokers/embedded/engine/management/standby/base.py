@@ -15,9 +15,12 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.hosts import host_and_port
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from brokers.embedded.engine.node.scheduler import TICK_S
 
 ITEMS_PER_TURN: Final = 250
 BARRIER_TIMEOUT_S: Final = 5.0
+CONFIRM_TIMEOUT_S: Final = 2.0
+"""One late heartbeat makes all leaders of a node commit an entry. On a busy node, they are rarely all done."""
 
 Item = TypeVar("Item")
 
@@ -60,15 +63,23 @@ class SiteComponent(ManagementApi):
 
         Without ``is_local``, leave out the virtual hosts that belong to this site.
         """
-        async for replica in in_turns(
-            [replica for replica in self._queues.replicas.values() if replica.leader]
-        ):
-            info = self._state.by_group.get(replica.group)
-            # Without a lease, this node may not know that its site has stopped, and may append further entries.
-            if info is None or info.home is not None or not self._lease.is_current():
-                continue
-            if (is_local or is_replicated(info)) and self._queues.confirm_leadership(replica):
-                yield replica, info
+        pending = [replica for replica in self._queues.replicas.values() if replica.leader]
+        deadline = self._scheduler.now() + CONFIRM_TIMEOUT_S
+        while True:
+            unconfirmed = []
+            async for replica in in_turns(pending):
+                info = self._state.by_group.get(replica.group)
+                # Without a lease, this node may not know that its site has stopped, and may append further entries.
+                if info is None or info.home is not None or not self._lease.is_current():
+                    continue
+                if is_local or is_replicated(info):
+                    if self._queues.confirm_leadership(replica):
+                        yield replica, info
+                    elif replica.leader is not None:
+                        unconfirmed.append(replica)
+            if not (pending := unconfirmed) or self._scheduler.now() >= deadline:
+                return
+            await asyncio.sleep(TICK_S)
 
     def _addresses(self, configured: Iterable[str]) -> tuple[str, ...]:
         return tuple(configured) or tuple(
