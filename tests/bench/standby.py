@@ -53,7 +53,7 @@ def _scaled(trial: Trial, value: int) -> int:
 
 def _count_stored(site: Cluster) -> int:
     """Return the number of messages that the site's queues have committed, including settled ones."""
-    return sum(queue.timeline.end for queue in site.control.send(api.SiteTimelines()))
+    return sum(queue.term_history.end for queue in site.control.send(api.SiteTermHistories()))
 
 
 @contextmanager
