@@ -22,6 +22,9 @@ EPOCH = 1_800_000_000.0
 CLOCK_READ_COST_S = 1e-6
 """Virtual time that each clock read consumes, so that loops that work until a deadline terminate."""
 
+unscaled_limits: list[tuple[object, str, int]] = []
+"""The module, name and real value of each size limit that the simulation has scaled down."""
+
 
 def install_simulation(loop: Loop, rng: random.Random) -> None:
     """Make this process take time from ``loop`` and randomness from ``rng``.
@@ -40,7 +43,11 @@ def install_simulation(loop: Loop, rng: random.Random) -> None:
         },
     )
     for name, changes in _engine_patches(rng).items():
-        patch_attributes(importlib.import_module(f"brokers.embedded.engine.{name}"), changes)
+        module = importlib.import_module(f"brokers.embedded.engine.{name}")
+        unscaled_limits.extend(
+            (module, key, getattr(module, key)) for key in changes if key.endswith("_BYTES")
+        )
+        patch_attributes(module, changes)
 
 
 def patch_attributes(target: object, changes: dict[str, Any]) -> None:

@@ -74,7 +74,8 @@ class Endpoint(asyncio.Transport):
         if self.stalled or network.is_cut(self.process, self.other.process):
             self.stalled.append(item)
             return
-        self._arrival = max(self._arrival, network.loop.now + network.latency())
+        latency = network.latency() + network.distance(self.process, self.other.process)
+        self._arrival = max(self._arrival, network.loop.now + latency)
         network.loop.call_at(self._arrival, self.other.receive, item, context=self.other.context)
 
     def retransmit(self) -> None:
@@ -179,6 +180,8 @@ class Network:
         self.one_way_cuts: set[tuple[str, str]] = set()
         """(sender, receiver) pairs of process names whose packets are dropped."""
         self.latency_factor = 1.0
+        self.distance: Callable[[Process | None, Process | None], float] = lambda sender, receiver: 0.0
+        """Returns the seconds that a packet between two processes takes in addition to ``latency``."""
         self._port = 40_000
 
     def latency(self) -> float:
@@ -219,6 +222,8 @@ class Network:
     async def connect(self, factory: Callable[[], asyncio.Protocol], port: int) -> Any:
         """Connect to ``port``. Raise ``ConnectionRefusedError`` or ``TimeoutError`` on failure."""
         await asyncio.sleep(2 * self.latency())
+        if port in self.listeners and (distance := self.distance(owner.get(), self.listeners[port].process)):
+            await asyncio.sleep(2 * distance)
         listener = self.listeners.get(port)
         if listener is not None and (
             self.is_cut(owner.get(), listener.process) or self.is_cut(listener.process, owner.get())
