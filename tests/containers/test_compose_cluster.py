@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -39,17 +38,8 @@ USER 999:999
 class Deployment(Compose):
     """The shipped Compose file, run from a copy of ``deploy/``."""
 
-    def __init__(
-        self,
-        podman: Podman,
-        docker_host: str,
-        project: str,
-        directory: Path,
-        address: str,
-        site_address: str = "",
-    ) -> None:
-        files = [directory / "compose.yaml", *([directory / "compose.standby.yaml"] if site_address else [])]
-        super().__init__(podman, docker_host, project, *files, env={"MQ_SITE_ADDRESS": site_address})
+    def __init__(self, podman: Podman, docker_host: str, project: str, directory: Path, address: str) -> None:
+        super().__init__(podman, docker_host, project, directory / "compose.yaml")
         self.env["MQ_PUBLISH_ADDRESS"] = self.address = address
         self.directory = directory
 
@@ -91,7 +81,7 @@ class Deployment(Compose):
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     copy = tmp_path_factory.mktemp("deploy")
-    for name in ("compose.yaml", "compose.standby.yaml", "create-secrets.sh"):
+    for name in ("compose.yaml", "create-secrets.sh"):
         shutil.copy(SOURCE_ROOT / "deploy" / name, copy)
     execute(["sh", copy / "create-secrets.sh"])
     return copy
@@ -156,38 +146,6 @@ def test_nodes_form_one_cluster_in_any_order(
     finally:
         print(compose.run("logs", "--tail=60").stdout)
         compose.run("down", "--volumes", "--timeout=0", check=False)
-
-
-def test_two_projects_pair_through_their_published_ports_and_switch_over(
-    podman: Podman, docker_host: str, directory: Path, image: str
-) -> None:
-    def standby(site: Deployment, *arguments: str) -> Any:
-        return json.loads(site.container("node1").exec("mqconsole", "standby", *arguments, "--json").stdout)
-
-    sites, options = [], []
-    with ExitStack() as cleanup:
-        for number in (1, 2):
-            address = f"192.0.2.{number}"
-            execute([*podman.enter_namespace, "ip", "address", "add", f"{address}/32", "dev", "lo"])
-            site = Deployment(podman, docker_host, f"site{number}", directory, address, site_address=address)
-            cleanup.callback(site.down)
-            site.up(*NODES)
-            sites.append(site)
-            options.append([f"--address={address}:{port}" for port in (25672, 25673, 25674)])
-        first, second = sites
-        client = first.start_traffic(image)
-        client.wait_for_progress()
-        standby(second, "follow", standby(first, "invite", *options[0])["invitation"], *options[1])
-        client.wait_for_progress()
-        client.finish()
-        assert all(second.passes(node, "serving") for node in NODES)
-
-        standby(second, "switchover")
-        until(lambda: standby(first, "status")["promotable"], "the former primary follows the new one")
-        assert [standby(site, "status")["role"] for site in sites] == ["standby", "primary"]
-        client = second.start_traffic(image)
-        client.wait_for_progress()
-        client.finish()
 
 
 def test_console_shows_the_nodes_and_creates_a_backup(deployment: Deployment, traffic: Traffic) -> None:

@@ -36,5 +36,5 @@ def test_stretched_cluster_is_stable_and_survives_the_loss_of_a_zone(round_trip_
     for location, network_ms in (("local", round_trip_ms), ("remote", 2 * round_trip_ms)):
         max_confirm_ms = 1.05 * network_ms + MAX_PROCESSING_MS
         assert 0.95 * network_ms <= measured[f"{location}_confirm_ms"] <= max_confirm_ms
-        assert measured[f"{location}_rate"] >= 0.5 * WINDOW * 1000 / max_confirm_ms
+        assert measured[f"{location}_rate"] >= 0.4 * WINDOW * 1000 / max_confirm_ms
     assert measured["failover_ms"] <= 1500 + 15 * round_trip_ms

@@ -9,6 +9,7 @@ import pytest
 
 from tests.bench import results
 from tests.bench.__main__ import main
+from tests.bench.cases import STANDBY
 from tests.bench.deployments import on_loopback
 from tests.bench.load import MeasurementError
 from tests.bench.results import MQCONSOLE
@@ -25,6 +26,16 @@ def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
     assert stored["latency"].median(MQCONSOLE, "node3_cpu_us")
     assert "| Median confirm latency at 1,000/s |" in (tmp_path / "performance.md").read_text()
     assert (tmp_path / "img" / "bench-connections.svg").exists()
+
+
+@pytest.mark.extended
+def test_standby_rows_are_measured(tmp_path: Path) -> None:
+    options = "--only standby --standby-scale 0.005 --runs 1 --seconds 0.3 --no-rabbitmq"
+
+    assert main([*options.split(), "--output", str(tmp_path)]) == 0
+
+    stored = results.load(tmp_path / results.RESULTS_FILE)
+    assert all(stored[case.key].values(MQCONSOLE, case.metric) for case in STANDBY)
 
 
 def test_missing_and_foreign_messages_fail_a_measurement() -> None:

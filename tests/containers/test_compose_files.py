@@ -1,0 +1,32 @@
+"""``docker-compose`` merges the shipped files as documented. test_compose_cluster.py runs the containers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+from mqconsole.paths import SOURCE_ROOT
+from tests.containers.compose import require_tool
+from tests.containers.podman import execute
+
+
+def test_standby_file_adds_the_cluster_ports_on_the_site_address(tmp_path: Path) -> None:
+    for path in (SOURCE_ROOT / "deploy").glob("compose*.yaml"):
+        shutil.copy(path, tmp_path)
+    command = ["env", f"--chdir={tmp_path}", require_tool("docker-compose"), "config", "--format=json"]
+    settings = "COMPOSE_FILE=compose.yaml:compose.standby.yaml\n"
+    (tmp_path / ".env").write_text(settings)
+    assert "MQ_SITE_ADDRESS" in execute(command, check=False).stderr
+
+    (tmp_path / ".env").write_text(settings + "MQ_SITE_ADDRESS=192.0.2.10\n")
+    services = json.loads(execute(command).stdout)["services"]
+    for offset, node in enumerate(("node1", "node2", "node3")):
+        ports = {
+            port["target"]: (port["host_ip"], int(port["published"])) for port in services[node]["ports"]
+        }
+        assert ports == {
+            5672: ("127.0.0.1", 5672 + offset),
+            15672: ("127.0.0.1", 15672 + offset),
+            25672: ("192.0.2.10", 25672 + offset),
+        }
