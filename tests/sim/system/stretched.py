@@ -83,7 +83,7 @@ class StretchedCluster:
         ]
 
     async def _publish(self, client: Client, queue: str, count: int = 1, size: int = 0) -> float:
-        """Publish ``count`` numbered messages with up to ``WINDOW`` unconfirmed. Return the seconds that it took."""
+        """Publish ``count`` numbered messages with up to ``WINDOW`` unconfirmed. Return the duration in seconds."""
         loop, done = self._world.loop, asyncio.Event()
         started_at, end, unconfirmed = loop.now, self._published[queue] + count, list[int]()
 
