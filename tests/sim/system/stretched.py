@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.sim.system.__main__ import find_disk_folder, simulate_machine
 from tests.sim.system.loop import Process
-from tests.sim.system.machine import unscaled_limits
+from tests.sim.system.machine import patch_attributes, unscaled_limits
 
 if TYPE_CHECKING:
     from tests.sim.system.clients import Client
@@ -47,7 +47,7 @@ class StretchedCluster:
         self._published = dict.fromkeys(QUEUES, 0)
         self._tags: dict[Client, int] = {}
         """The last delivery tag that each client has published."""
-        world.network.distance = self._distance
+        patch_attributes(world.network, {"site_latency": self._distance})
 
     def _distance(self, sender: Process | None, receiver: Process | None) -> float:
         # A client has no process, and is in the zone of its node.
