@@ -59,24 +59,31 @@ class SiteComponent(ManagementApi):
             await self._committer.commit(commands.change_site(site.version, changes))
 
     async def _confirmed_leaders(self, *, is_local: bool) -> AsyncIterator[tuple[QueueReplica, QueueInfo]]:
-        """Yield the durable queues whose replica on this node has every confirmed message.
+        """Yield the durable queues whose replica on this node has every message confirmed before this call.
 
         Without ``is_local``, leave out the virtual hosts that belong to this site.
         """
-        pending = [replica for replica in self._queues.replicas.values() if replica.leader]
+        pending = [
+            (replica, leader, max(leader.outbox.last_index, replica.state.applied))
+            for replica in self._queues.replicas.values()
+            if (leader := replica.leader)
+        ]
         deadline = self._scheduler.now() + CONFIRM_TIMEOUT_S
         while True:
             unconfirmed = []
-            async for replica in in_turns(pending):
+            async for replica, leader, last_index in in_turns(pending):
                 info = self._state.by_group.get(replica.group)
                 # Without a lease, this node may not know that its site has stopped, and may append further entries.
                 if info is None or info.home is not None or not self._lease.is_current():
                     continue
-                if is_local or is_replicated(info):
-                    if self._queues.confirm_leadership(replica):
-                        yield replica, info
-                    elif replica.leader is not None:
-                        unconfirmed.append(replica)
+                if replica.leader is not leader or not (is_local or is_replicated(info)):
+                    continue
+                # An entry that was proposed and committed during this call proves the leadership at its start,
+                # even if another heartbeat was late since then (Raft paper, section 8).
+                if replica.state.applied > last_index or self._queues.confirm_leadership(replica):
+                    yield replica, info
+                else:
+                    unconfirmed.append((replica, leader, last_index))
             if not (pending := unconfirmed) or self._scheduler.now() >= deadline:
                 return
             await asyncio.sleep(TICK_S)
