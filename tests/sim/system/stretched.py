@@ -130,11 +130,11 @@ class StretchedCluster:
         for queue in QUEUES:
             await client.declare(queue, {"x-queue-leader-locator": "balanced"})
         await asyncio.sleep(5)
-        for queue in world.nodes["node1"].service.metadata.state.queues():
+        for info in world.nodes["node1"].service.metadata.state.queues():
             zones = [
-                self._zones[name] for name, node in world.nodes.items() if queue.group in node.queues.replicas
+                self._zones[name] for name, node in world.nodes.items() if info.group in node.queues.replicas
             ]
-            assert sorted(zones) == sorted(ZONES), f"the replicas of {queue.name} are in {zones}"
+            assert sorted(zones) == sorted(ZONES), f"the replicas of {info.name} are in {zones}"
 
     async def measure_healthy(self, seconds: float) -> dict[str, float]:
         """Measure under load and while idle. No election may happen, and no lease may lapse."""
