@@ -7,7 +7,8 @@ their state.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from typing import Any
 
 from django.conf import settings
@@ -135,12 +136,13 @@ class Cluster(models.Model):
     def complete_backups(self) -> models.QuerySet[Backup]:
         """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
-        Partial or damaged ones, the demo's, and the by-products of restoring a queue must not silence the alerts.
+        Partial or damaged ones, the demo's, and the by-products of other operations must not silence the alerts.
         """
         return (
             self.backups.filter(completed__isnull=False, partial=False, problem="", damage="")
             .exclude(name__in=Demo.objects.values("backup_name"))
             .exclude(operation__kind="restore-queue")
+            .exclude(name__contains=Backup.STRANDED_MARKER)
         )
 
     def queues(self) -> list[Queue]:
@@ -225,6 +227,9 @@ class Operation(models.Model):
     started = models.DateTimeField(null=True)
     finished = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True, db_index=True)
+
+    secret_result: Mapping[str, str] = MappingProxyType({})
+    """The part of the result that is not stored. Only the instance that ran the operation has it."""
 
     objects = OperationQuerySet.as_manager()
 
@@ -347,6 +352,9 @@ class BackupSchedule(models.Model):
 
 class Backup(models.Model):
     """A backup known to this console. Its contents are listed in its manifest in the store."""
+
+    STRANDED_MARKER = "-stranded-"
+    """In the name of a backup of stranded messages, so that the other site's console recognizes it too."""
 
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="backups")
     operation = models.OneToOneField(

@@ -30,6 +30,7 @@ from brokers.embedded.http_api.prometheus.exposition import (
 )
 from brokers.embedded.http_api.prometheus.nodes import CHANNEL_TOTALS, EXTRA_METRICS
 from brokers.embedded.http_api.prometheus.queues import QUEUE_COUNT
+from brokers.embedded.http_api.prometheus.site import ROLE_METRICS, SITE_METRICS
 
 Client = TypeVar("Client", Connection, Channel)
 
@@ -104,6 +105,9 @@ class NodeExporter(Exporter):
         self._exposition.add(CONSOLE_PREFIX, EXTRA_METRICS, self._nodes())
         self._exposition.add(RABBITMQ_PREFIX, [_UNREACHABLE_PEERS], [(self._peers, {})])
         self._exposition.add("", [_PEER_LINK], [(peer, {"peer": peer.name}) for peer in self._peers])
+        site = self._gateway.call(api.StandbyStatus())
+        self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(site.role, {})])
+        self._exposition.add(CONSOLE_PREFIX, SITE_METRICS, [(site, {})])
 
     def _version_labels(self, node: Node) -> Labels:
         return {"rabbitmq_version": RABBITMQ_VERSION, "product_version": node.version or ""}
