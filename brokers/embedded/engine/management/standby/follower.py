@@ -430,7 +430,10 @@ class Follower(SiteComponent):
             if group in term_histories and (successor := term_histories.get(self._targets.get(source, 0))):
                 firsts[group] = term_histories[group].shared_end(successor)
         counts = await self._standby_queues.count_from(firsts)
-        rolled_back = {group for group in suspects if counts.get(group, 1)}
+        successors = {self._targets[source] for source in suspects.values() if source in self._targets}
+        if (suspects.keys() | successors) - term_histories.keys() or suspects.keys() - counts.keys():
+            raise conflict("cannot replace the standby's queues yet: one of them has no leader")
+        rolled_back = {group for group in suspects if counts[group]}
         for group in rolled_back:
             _log.error(
                 "the primary has lost messages of %s; the standby retains its former state in the virtual host %r",
