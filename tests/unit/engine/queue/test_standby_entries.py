@@ -223,3 +223,18 @@ def test_term_histories_share_nothing_once_the_common_term_is_forgotten() -> Non
         standby.elect()
     assert len(standby.state.term_starts) == MAX_TERM_STARTS
     assert source.state.term_history.shared_end(standby.state.term_history) == 0
+
+
+def test_former_primary_that_is_promoted_again_cannot_be_followed_by_its_digest() -> None:
+    former, other = Queue(), Queue()
+    former.publish(2)
+    other.follow(former)
+    other.promote()
+    assert other.state.promotion is not None
+    assert other.state.promotion.digest == former.state.digest()
+
+    take_step(former, "dead", 0)
+    take_step(other, "dead", 1)
+    former.promote()
+    assert former.state.promotion is not None
+    assert former.state.promotion.digest != other.state.digest()

@@ -58,6 +58,7 @@ class Promotion(NamedTuple):
     """The log index and checksum at which a queue was promoted in ``epoch``, and its ``QueueState.digest`` there.
 
     A queue of the other site with the same digest can follow the log from there, without a base snapshot.
+    A former primary's queue has an empty digest, because both sites have changed their copies independently.
     """
 
     index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index

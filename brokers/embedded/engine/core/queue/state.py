@@ -308,13 +308,13 @@ class QueueState:
                 setattr(self, name, getattr(base, name))
         elif kind == entries.PROMOTE:
             epoch, is_forced, is_rolled_back = standby_entries.decode_promote(payload)
-            self.source, self.deferred = None, []
+            is_copy, self.source, self.deferred = self.source is not None, None, []
             self._start_term()
             if is_forced:  # The former primary may have delivered any of the messages.
                 self.redelivered_below = self.next_position
             if is_rolled_back:
                 self.dying = {}
-            self.promotion = Promotion(index, self.checksum, self.digest(), epoch)
+            self.promotion = Promotion(index, self.checksum, self.digest() if is_copy else "", epoch)
         else:
             raise ValueError(
                 f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?"
@@ -352,7 +352,8 @@ class QueueState:
     def digest(self) -> str:
         """Return a hash of the messages and their delivery state, which does not depend on the site's log.
 
-        The tables can be large. Their sizes are enough, because they only grow until a message is settled.
+        The tables can be large. Their sizes are enough if one history is a prefix of the other, because they only
+        grow until a message is settled.
         """
         sizes = [sum(self.counts.values()), len(self.retries), len(self.dying), len(self.deferred)]
         parts = [self.term_starts[-1:], self.next_position, self.settled.floor, sizes, self.gate]

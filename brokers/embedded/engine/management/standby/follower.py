@@ -292,7 +292,7 @@ class Follower(SiteComponent):
         append = Append(position.group, position)
         cursor = self._cursor(head.group) or (Cursor(head.group, 0, 0, 0) if position.is_blank else None)
         if cursor is None:
-            if head.promotion is None:
+            if head.promotion is None or not head.promotion.digest:
                 self._discontinue(position.group)
                 return append
             # After a promotion of the other site, this queue may still equal its state at that time.
