@@ -12,8 +12,10 @@ from typing import Any, cast
 import pytest
 
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.features.backups.archive import manifest_writer
 from brokers.features.backups.archive import store as archive_store
 from brokers.features.backups.archive.manifest import create_archive, read_head
+from brokers.features.backups.archive.manifest_writer import ManifestWriter
 from brokers.features.backups.archive.recovery import ArchiveReader
 from brokers.features.backups.archive.store import ArchiveStore, Fence
 from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, SiteChanged
@@ -111,6 +113,27 @@ def test_round_in_progress_is_fenced(
         former.write_round(SETTINGS)
     with pytest.raises(BackupError, match="taken over"):
         former._store.remove(NAME, ["head.json"])
+    assert read_files(tmp_path) == files
+
+
+def test_writer_that_is_replaced_while_it_opens_the_archive_changes_nothing(
+    open_archiver: OpenArchiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site, files = create_site("a", 1, b"first"), {}
+    catch_up(successor := open_archiver(site))
+
+    def pause(*arguments: Any) -> None:
+        monkeypatch.setattr(manifest_writer, "apply_round", apply_round)
+        apply_round(*arguments)
+        successor.resume()
+        site.queues["orders"].publish(b"second")
+        catch_up(successor)
+        files.update(read_files(tmp_path))
+
+    apply_round = manifest_writer.apply_round
+    monkeypatch.setattr(manifest_writer, "apply_round", pause)
+    with pytest.raises(BackupError, match="taken over"):
+        ManifestWriter.open(ArchiveStore(str(tmp_path)), KEYS, NAME, "local", 0, Fence(1, "slow"))
     assert read_files(tmp_path) == files
 
 

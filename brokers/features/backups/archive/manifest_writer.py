@@ -28,7 +28,7 @@ from brokers.features.backups.archive.manifest import (
     write_segment,
 )
 from brokers.features.backups.archive.queue_index import ArchivedLogs
-from brokers.features.backups.archive.store import IDENTITY_FILE, ArchiveStore, Fence
+from brokers.features.backups.archive.store import IDENTITY_FILE, ArchiveStore, Fence, check_epoch
 from brokers.features.backups.errors import BackupError, StoreFailed
 from brokers.features.backups.keys import Keys
 from brokers.features.backups.parts import get_file, put_file
@@ -97,7 +97,8 @@ class ManifestWriter:
         # The head file is older if the previous writer stopped after it had written the segment.
         if head is not None and (head.segment, head.chain) == (segment.number, segment.head.chain):
             writer.head = head
-        store.claim(name, fence, writer.head.epoch)  # The segment has the epoch if the head file is lost.
+        # The segment has the epoch if the head file is lost.
+        check_epoch(name, writer.head.epoch, fence.epoch)
         known_round = max(last_known_round, 0 if head is None else head.round)
         if known_round > writer.head.round or (head is None and last_known_round):
             logger.error("archive %s has lost its head or the rounds after %d", name, writer.head.round)

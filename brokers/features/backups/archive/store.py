@@ -38,6 +38,18 @@ class Fence(NamedTuple):
     token: str = ""
 
 
+def check_epoch(name: str, epoch: int, site_epoch: int) -> None:
+    """Raise BackupError if the archive was written in a later ``epoch`` than that of this site."""
+    if epoch > site_epoch:
+        raise BackupError(
+            _(
+                "archive %(name)s belongs to a site with epoch %(epoch)s, but this site has epoch %(own)s; "
+                "rejoin that site as its standby, or start a new archive"
+            )
+            % {"name": name, "epoch": epoch, "own": site_epoch}
+        )
+
+
 class ArchiveStore(Store):
     """The archives under one storage URL. All methods raise BackupError on storage errors."""
 
@@ -51,14 +63,7 @@ class ArchiveStore(Store):
         not enough, because every round of a former primary replaces it.
         """
         self._fence, stored = fence, self._read_fence(name)
-        if (epoch := max(stored.epoch, head_epoch)) > fence.epoch:
-            raise BackupError(
-                _(
-                    "archive %(name)s belongs to a site with epoch %(epoch)s, but this site has epoch %(own)s; "
-                    "rejoin that site as its standby, or start a new archive"
-                )
-                % {"name": name, "epoch": epoch, "own": fence.epoch}
-            )
+        check_epoch(name, max(stored.epoch, head_epoch), fence.epoch)
         if stored != fence:
             self.write(name, FENCE_FILE, f"{fence.epoch} {fence.token}\n".encode())
             time.sleep(TAKEOVER_DELAY_S)
