@@ -37,7 +37,8 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
         )
     archive = cluster.archives.filter(enabled=True).first()
     if archive is not None:
-        metrics["archive_lag"] = now - max(archive.complete or archive.since, archive.since).timestamp()
+        # The archiver runs on another machine. If its clock is ahead, a negative lag would hide a stall.
+        metrics["archive_lag"] = abs(now - max(archive.complete or archive.since, archive.since).timestamp())
     if archive is not None or cluster.backups.exists():
         ends = [gap["end"] or now for gap in (archive.gaps if archive else ()) if gap["reason"] == "damage"]
         is_archive_damaged = any(end > now - DAMAGE_REPORT_S for end in ends)

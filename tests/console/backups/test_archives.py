@@ -21,7 +21,7 @@ from django.utils import timezone
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.logs import ArchiverReport
 from brokers.features.backups.archive import recovery, runner, writer
-from brokers.features.backups.archive.manifest import Round, read_head
+from brokers.features.backups.archive.manifest import Round, read_head, write_head
 from brokers.features.backups.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.features.backups.archive.store import ArchiveStore
@@ -77,6 +77,12 @@ def test_enable_disable_and_replace_archive(row: Cluster, logs: FakeLogs, operat
     operator.post(SETTINGS_URL, {"enabled": "on", "base_hours": "2", "keep_days": "3", "new": "on"})
     assert Archive.objects.count() == 2
     assert Archive.objects.filter(enabled=True).count() == 1
+
+
+def test_archiver_with_a_fast_clock_cannot_hide_its_lag(row: Cluster, logs: FakeLogs) -> None:
+    create_archive(row)
+    Archive.objects.update(complete=timezone.now() + timedelta(hours=1))
+    assert backups.backup_metrics(row, time.time())["archive_lag"] > 60
 
 
 def test_the_recovery_point_is_shown_in_seconds(row: Cluster, logs: FakeLogs, viewer: Client) -> None:
@@ -266,6 +272,18 @@ def test_status_explains_why_nothing_is_archived(
     archive = Archive.objects.get()
     assert "not the primary" in archive.problem
     assert archive.since > long_ago  # A standby has no archive lag.
+
+
+def test_rounds_of_the_new_primary_do_not_count_for_the_former_one(row: Cluster, logs: FakeLogs) -> None:
+    before, store = create_archive(row), ArchiveStore()
+    keys = runner.archive_keys(before)
+    head = read_head(store, keys, before.name)
+    write_head(store, keys, replace(head, epoch=2, moment=head.moment + 5))
+    logs.epoch = 1
+    runner.refresh(row)
+    archive = Archive.objects.get()
+    assert "belongs to a site with epoch 2" in archive.problem
+    assert archive.complete == before.complete is not None
 
 
 def test_archive_of_another_site_is_continued_by_name(row: Cluster, logs: FakeLogs) -> None:

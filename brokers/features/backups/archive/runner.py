@@ -26,7 +26,7 @@ from brokers.adapters.interfaces.logs import ArchiveConfig, ArchiveState
 from brokers.features.backups.archive.manifest import create_archive
 from brokers.features.backups.archive.manifest_writer import load_segment, verify_archive_identity
 from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore
+from brokers.features.backups.archive.store import ArchiveStore, check_epoch
 from brokers.features.backups.errors import BackupError
 from brokers.features.backups.keys import Keys
 from brokers.models import Archive, Cluster, DeletedQueue
@@ -78,7 +78,7 @@ def refresh(cluster: Cluster) -> None:
         return
     changes: dict[str, Any] = {}
     try:
-        changes = _read_status(row)
+        changes = _read_status(row, state)
     except BackupError as error:
         problem = problem or str(error)
     if state is not None:
@@ -119,11 +119,14 @@ def _save_settings(cluster: Cluster, config: ArchiveConfig) -> Archive:
         return cluster.archives.update_or_create(name=config.name, defaults=values)[0]
 
 
-def _read_status(row: Archive) -> dict[str, Any]:
+def _read_status(row: Archive, state: ArchiveState | None) -> dict[str, Any]:
     """Return the row's values according to the archive's head, and store the new deletions. Raises BackupError."""
     store, keys = ArchiveStore(row.store or None), archive_keys(row)
     if (head := verify_archive_identity(store, keys, row.name)) is None:
         return {}
+    if row.enabled and row.complete and state is not None and state.is_writable:
+        # The new primary's rounds lack the messages that a former primary still confirms, so its lag must grow.
+        check_epoch(row.name, head.epoch, state.epoch)
     if head.last_deletion > row.refreshed_until:
         for number in range(head.segment, head.first - 1, -1):
             if (loaded := load_segment(store, keys, row.name, number)) is None:
