@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import signal
 import tracemalloc
+from collections.abc import Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
@@ -17,6 +19,7 @@ from brokers.patterns.regex import MAX_PATTERN_BYTES, PatternError, Regex, compi
 from tests.unit.engine.step_counter import count_instructions
 
 MAX_INSTRUCTIONS_PER_STEP = 60
+REFERENCE_TIMEOUT_S = 0.1
 ATOMS = (
     *("a", "b", "ab", "aba", ".", r"\.", "[ab]", "[^a]", "[]a-b-]", r"\w", r"\W", "é", r"\x61"),
     *("^", "$", r"\b", r"\A", "(?<=ab)", "(?<!a)", "(?<=(?=ab)a)", "()", "a*", ".*", "b{1,3}"),
@@ -51,16 +54,45 @@ def random_name(random: Random, alphabet: str = "aaabbA.\né") -> str:
     return "".join(random.choices(alphabet, k=random.randrange(7)))
 
 
+@pytest.fixture
+def cpu_timer() -> Iterator[None]:
+    """Make an expired ``ITIMER_VIRTUAL`` raise ``TimeoutError``."""
+
+    def interrupt(*_: object) -> None:
+        raise TimeoutError
+
+    previous = signal.signal(signal.SIGVTALRM, interrupt)
+    yield
+    signal.signal(signal.SIGVTALRM, previous)
+
+
+def search_in_python(pattern: str, name: str) -> bool:
+    """Search with ``re``, or raise ``TimeoutError``. On nested repeats, it backtracks exponentially."""
+    reference = re.compile(pattern.encode())
+    signal.setitimer(signal.ITIMER_VIRTUAL, REFERENCE_TIMEOUT_S)
+    try:
+        return bool(reference.search(name.encode()))
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+
+@pytest.mark.usefixtures("cpu_timer")
+def test_backtracking_of_the_reference_is_interrupted() -> None:
+    with pytest.raises(TimeoutError):
+        search_in_python("^(a+)+b", "a" * 28)
+
+
+@pytest.mark.usefixtures("cpu_timer")
 @pytest.mark.parametrize("count", [1000, pytest.param(200_000, marks=pytest.mark.soak)])
 def test_random_expressions_match_as_in_python(count: int) -> None:
     random, compared = Random(count), 0
     for _ in range(count):
         pattern = random.choice(["%s", "^%s$"]) % random_pattern(random)
-        with suppress(PatternError):
+        with suppress(PatternError, TimeoutError):
             regex = Regex(pattern)
-            compared += 1
             for name in [random_name(random) for _ in range(10)]:
-                assert regex.search(name) is bool(re.search(pattern.encode(), name.encode())), (pattern, name)
+                assert regex.search(name) is search_in_python(pattern, name), (pattern, name)
+            compared += 1
     assert compared > 0.95 * count
 
 
