@@ -41,8 +41,8 @@ T = TypeVar("T")
 Params = dict[str, Any]
 
 VERSION: Final = 1
-MAX_LINE_BYTES: Final = 64 * 1024 * 1024
-"""Includes the newline. A snapshot of 100,000 queues needs about half of this."""
+MAX_LINE_BYTES: Final = 192 * 1024 * 1024
+"""Includes the newline. A listing of the largest topology must fit: see ``core.metadata.topology_size``."""
 MAX_DATA_BYTES: Final = 256 * 1024 * 1024
 """Limit on the binary data that follows a line."""
 WATCH: Final = "watch"

@@ -43,7 +43,7 @@ KEEPALIVE_INTERVAL_S: Final = 2.0
 SEND_TIMEOUT_S: Final = 60.0
 """A client that reads nothing for this long is disconnected."""
 ROWS_PER_SLICE: Final = 250
-"""Number of queues serialized before yielding to the event loop."""
+"""Number of rows serialized before yielding to the event loop."""
 MAX_THROTTLE_WAIT_S: Final = 0.5
 """A throttled handshake is rejected after this time, so that its client learns the reason before it times out."""
 
@@ -344,20 +344,33 @@ class ControlServer:
 
 
 async def encode_cooperatively(message: dict[str, Any], key: str, content: object) -> bytes:
-    """Encode ``{**message, key: content}``, yielding to the event loop if it lists many queues.
+    """Encode ``{**message, key: content}``, yielding to the event loop if it contains long lists.
 
     Serializing thousands of rows at once would stall the node long enough for it to lose its leaderships.
     """
-    rows = content.get("queues") if isinstance(content, dict) else None
-    if not isinstance(content, dict) or not isinstance(rows, list) or len(rows) <= ROWS_PER_SLICE:
-        return encode({**message, key: content})
     placeholder = f"rows-{secrets.token_hex(16)}"
-    frame = encode({**message, key: {**content, "queues": placeholder}})
-    slices = []
-    for start in range(0, len(rows), ROWS_PER_SLICE):
-        slices.append(encode_rows(rows[start : start + ROWS_PER_SLICE]))
-        await asyncio.sleep(0)
-    return check_line_length(frame.replace(f'"{placeholder}"'.encode(), b"[" + b",".join(slices) + b"]", 1))
+    long_lists: list[list[Any]] = []
+
+    def extract_lists(value: object, depth: int) -> object:
+        if isinstance(value, list) and len(value) > ROWS_PER_SLICE:
+            long_lists.append(list(value))
+            return placeholder
+        if isinstance(value, dict) and depth:
+            return {name: extract_lists(item, depth - 1) for name, item in value.items()}
+        return value
+
+    frame = encode({**message, key: extract_lists(content, 2)})  # An export has its lists at depth 2.
+    if not long_lists:
+        return frame
+    line, _, data = frame.partition(b"\n")
+    first, *following = line.split(f'"{placeholder}"'.encode())
+    parts = [first]
+    for rows, text in zip(long_lists, following, strict=True):
+        for start in range(0, len(rows), ROWS_PER_SLICE):
+            parts += b"," if start else b"[", encode_rows(rows[start : start + ROWS_PER_SLICE])
+            await asyncio.sleep(0)
+        parts += b"]", text
+    return check_line_length(b"".join([*parts, b"\n"])) + data
 
 
 async def _next(changes: AsyncIterator[dict[str, Any]]) -> dict[str, Any] | None:

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError, encode
+from brokers.embedded.engine.control.server import ROWS_PER_SLICE, encode_cooperatively
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.limits import TimeSlice
@@ -585,3 +586,34 @@ def test_a_lost_connection_does_not_wait_for_an_alarm(run: Run, monkeypatch: pyt
         await until(lambda: not broker.node.sockets.by_connection)
 
     run(scenario)
+
+
+def test_an_import_may_have_larger_arguments_than_a_client(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        arguments: dict[str, object] = {"text": "x" * 100_000}
+        queues = [
+            {"vhost": "/", "name": "large", "arguments": arguments},
+            {"vhost": "/", "name": "too-large", "arguments": {"text": "x" * 140_000}},
+        ]
+        imported: Any = await broker.api.call("import_definitions", {"definitions": {"queues": queues}})
+        assert [index for _, index, _ in imported["rejected"]] == [1]
+        await (await broker.connect()).call(m.QueueDeclare("large", durable=True, arguments=arguments))
+
+    run(scenario)
+
+
+ROWS = [{"name": str(number)} for number in range(2 * ROWS_PER_SLICE + 1)]
+
+
+@pytest.mark.parametrize(
+    "result",
+    [ROWS, {"definitions": {"queues": ROWS, "users": [], "bindings": ROWS[1:]}}, {"a": ROWS, "data": b"\n"}],
+)
+def test_long_listings_are_encoded_in_slices(result: object) -> None:
+    async def encode_result() -> None:
+        turns: list[None] = []
+        asyncio.get_running_loop().call_soon(turns.append, None)
+        assert await encode_cooperatively({}, "result", result) == encode({"result": result})
+        assert turns
+
+    asyncio.run(encode_result())

@@ -16,7 +16,6 @@ from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.global_parameters import check_global_parameter
 from brokers.embedded.engine.core.metadata.passwords import parse_hash
 from brokers.embedded.engine.core.metadata.policies import Policy, check_limits, check_policy
-from brokers.embedded.engine.core.metadata.table_limits import check_table_size
 from brokers.embedded.engine.core.metadata.topology import (
     DEFAULT_VHOST,
     Binding,
@@ -306,7 +305,6 @@ def declare_exchange(
 
     ``size``, ``nodes`` and ``local`` place a delayed exchange's internal queue (see ``declare_queue``).
     """
-    check_table_size(exchange.arguments, "the arguments of an exchange")
     return {
         "op": "declare_exchange",
         **fields_to_json(exchange),
@@ -320,7 +318,6 @@ def delete_exchange(vhost: str, name: str, if_unused: bool = False) -> Command:
 
 def bind(binding: Binding, connection: str) -> Command:
     """Build a command that adds a binding. It is rejected for a queue exclusive to another connection."""
-    check_table_size(binding.arguments, "the arguments of a binding")
     return {"op": "bind", "connection": connection, **fields_to_json(binding)}
 
 
@@ -340,7 +337,6 @@ def declare_queue(queue: QueueInfo, size: int = 0, nodes: Collection[int] = (), 
     nodes), where ``local`` is the client's node. The choice is made when the command is applied, so that
     concurrent declarations on different nodes are still spread evenly.
     """
-    check_table_size(queue.arguments, "the arguments of a queue")
     fields = fields_to_json(queue)
     del fields["group"]
     return {

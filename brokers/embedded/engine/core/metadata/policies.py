@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Literal
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.table import encode_table
+from brokers.embedded.engine.core.messages.table_values import to_compact_json
 from brokers.embedded.engine.core.metadata.table_limits import check_table_size
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.metadata.topology_size import measure_policy
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
 from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
@@ -52,6 +54,14 @@ class Policy:
     @cached_property
     def regex(self) -> Regex:
         return compile_stored(self.pattern)
+
+    @cached_property
+    def size(self) -> int:
+        return measure_policy(self)
+
+    @cached_property
+    def pattern_size(self) -> int:
+        return len(to_compact_json(self.pattern))
 
     @property
     def precedence(self) -> tuple[int, str]:

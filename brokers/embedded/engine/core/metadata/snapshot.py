@@ -182,8 +182,7 @@ def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
     vhost.default_queue_type = value["default_queue_type"]
     vhost.is_protected = value["is_protected"]
     vhost.tracing = value["tracing"]
-    vhost.policies = _load_policies(value["policies"])
-    vhost.operator_policies = _load_policies(value["operator_policies"])
+    vhost.set_policies(_load_policies(value["policies"]), _load_policies(value["operator_policies"]))
     vhost_name = vhost.name
     for *row, arguments in value["exchanges"]:
         vhost.add_exchange(Exchange(*[vhost_name, *row, arguments_from_json(arguments)]))

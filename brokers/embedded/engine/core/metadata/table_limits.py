@@ -9,6 +9,15 @@ from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 
 MAX_ARGUMENT_VALUES = 256
 MAX_ARGUMENT_BYTES = 8192
+MAX_OPERATOR_VALUES = 1024
+MAX_OPERATOR_BYTES = 128 << 10
+"""Operators have higher limits, so that they can restore backups and import the definitions of RabbitMQ."""
+
+
+def check_arguments_size(arguments: Mapping[str, object], resource: str, *, is_operator: bool) -> None:
+    """Raise ``AmqpError`` 406 if the arguments of a new ``resource``, such as "a queue", are too large."""
+    limits = (MAX_OPERATOR_VALUES, MAX_OPERATOR_BYTES) if is_operator else ()
+    check_table_size(arguments, f"the arguments of {resource}", *limits)
 
 
 def check_table_size(

@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
     ResourceKind,
 )
+from brokers.embedded.engine.core.metadata.topology_size import measure_policies, measure_resource
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule, exchange_rule
 from brokers.embedded.engine.core.routing.local_random import LOCAL_RANDOM, LocalChooser
 from brokers.embedded.engine.core.routing.tables import RoutingTable, create_table, routing_type
@@ -52,6 +53,29 @@ class VHost:
         self._bindings: dict[BindingKey, Binding] = {}
         self._by_source: dict[str, dict[BindingKey, Binding]] = {}
         self._by_target: dict[Destination, dict[BindingKey, Binding]] = {}
+        self._resource_bytes = self._policy_bytes = self._policy_bytes_per_resource = 0
+
+    @property
+    def size(self) -> int:
+        """The size of the topology in bytes. See ``topology_size``."""
+        resource_count = len(self.queues) + len(self.exchanges)
+        return self._resource_bytes + self._policy_bytes + resource_count * self._policy_bytes_per_resource
+
+    def measure_addition(self, resource: QueueInfo | Definition) -> int:
+        """Return the number of bytes by which a new resource would increase ``size``."""
+        policy_bytes = 0 if isinstance(resource, Binding) else self._policy_bytes_per_resource
+        return measure_resource(resource) + policy_bytes
+
+    def measure_policy_change(self, policies: dict[str, Policy], operator_policies: dict[str, Policy]) -> int:
+        """Return the number of bytes by which ``set_policies`` would increase ``size``."""
+        total, per_resource = measure_policies(self.name, policies, operator_policies)
+        resource_count = len(self.queues) + len(self.exchanges)
+        return self._resource_bytes + total + resource_count * per_resource - self.size
+
+    def set_policies(self, policies: dict[str, Policy], operator_policies: dict[str, Policy]) -> None:
+        self.policies, self.operator_policies = policies, operator_policies
+        sizes = measure_policies(self.name, policies, operator_policies)
+        self._policy_bytes, self._policy_bytes_per_resource = sizes
 
     def declare_predeclared(self) -> None:
         """Add the standard ``amq.*`` exchanges."""
@@ -63,6 +87,7 @@ class VHost:
 
     def add_exchange(self, exchange: Exchange) -> None:
         self.exchanges[exchange.name] = exchange
+        self._resource_bytes += measure_resource(exchange)
         self.tables[exchange.name] = create_table(exchange.type, exchange.arguments)
         if routing_type(exchange) == LOCAL_RANDOM:
             self.random_exchanges[exchange.name] = LocalChooser()
@@ -82,6 +107,7 @@ class VHost:
             if (exchange := self.exchanges.pop(name, None)) is None:
                 continue
             removed.append(exchange)
+            self._resource_bytes -= measure_resource(exchange)
             incoming = list(self._by_target.get((ResourceKind.EXCHANGE, name), {}).values())
             # A binding from the exchange to itself is both outgoing and incoming.
             bindings = {
@@ -98,18 +124,22 @@ class VHost:
         return removed
 
     def add_queue(self, queue: QueueInfo) -> None:
+        """Add a queue. It replaces any queue with the same name, and takes over its bindings."""
+        if queue.type != DELAY_QUEUE:
+            replaced = self.queues.get(queue.name)
+            self._resource_bytes += measure_resource(queue) - (measure_resource(replaced) if replaced else 0)
         self._queue_table(queue)[queue.name] = queue
 
     def _queue_table(self, queue: QueueInfo) -> dict[str, QueueInfo]:
         return self.delay_queues if queue.type == DELAY_QUEUE else self.queues
 
     def replace_queue(self, queue: QueueInfo) -> None:
-        """Replace a queue's metadata, retaining its bindings."""
+        """Replace a queue's metadata, retaining its bindings. Its name and arguments must not change."""
         self._queue_table(queue)[queue.name] = queue
 
     def remove_queue(self, name: str) -> list[Definition]:
         """Remove a queue. Return the bindings and auto-delete exchanges that were removed with it."""
-        del self.queues[name]
+        self._resource_bytes -= measure_resource(self.queues.pop(name))
         bindings = list(self._by_target.get((ResourceKind.QUEUE, name), {}).values())
         for binding in bindings:
             self._remove_binding(binding)
@@ -137,6 +167,7 @@ class VHost:
         if key in self._bindings:
             return False
         self._bindings[key] = binding
+        self._resource_bytes += measure_resource(binding)
         self._by_source.setdefault(binding.source, {})[key] = binding
         self._by_target.setdefault(binding.target, {})[key] = binding
         self.tables[binding.source].add(binding)
@@ -150,7 +181,7 @@ class VHost:
 
     def _remove_binding(self, binding: Binding) -> None:
         key = binding.key
-        del self._bindings[key]
+        self._resource_bytes -= measure_resource(self._bindings.pop(key))
         _discard(self._by_source, binding.source, key)
         _discard(self._by_target, binding.target, key)
         self.tables[binding.source].remove(binding)

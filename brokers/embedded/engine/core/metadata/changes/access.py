@@ -27,6 +27,7 @@ from brokers.embedded.engine.core.metadata.events import (
 from brokers.embedded.engine.core.metadata.policies import Policy, check_total_work
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission, User
+from brokers.embedded.engine.core.metadata.topology_size import check_growth
 from brokers.embedded.engine.core.metadata.vhost import VHost
 
 
@@ -224,11 +225,14 @@ def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Eve
         get_int(command, "priority"),
         arguments_from_json(command.get("definition")),
     )
-    policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
+    regular, operator = dict(vhost.policies), dict(vhost.operator_policies)
+    policies = operator if get_bool(command, "operator") else regular
     if policies.get(policy.name) == policy:
         return None, []
-    check_total_work({**policies, policy.name: policy}.values())
     policies[policy.name] = policy
+    check_total_work(policies.values())
+    check_growth(state, vhost, vhost.measure_policy_change(regular, operator), "set the policy")
+    vhost.set_policies(regular, operator)
     return None, [PoliciesChanged(vhost.name)]
 
 
@@ -238,6 +242,7 @@ def delete_policy(state: MetadataState, command: Command) -> tuple[object, list[
     policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
     if policies.pop(name, None) is None:
         raise errors.not_found(f"no policy '{name}' in vhost '{vhost.name}'")
+    vhost.set_policies(vhost.policies, vhost.operator_policies)
     return None, [PoliciesChanged(vhost.name)]
 
 

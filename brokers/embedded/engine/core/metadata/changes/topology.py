@@ -28,11 +28,13 @@ from brokers.embedded.engine.core.metadata.policies import MAX_QUEUES
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
+    RESERVED_PREFIX,
     Binding,
     Exchange,
     QueueInfo,
     ResourceKind,
 )
+from brokers.embedded.engine.core.metadata.topology_size import check_growth
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 
@@ -59,6 +61,8 @@ def declare_exchange(state: MetadataState, command: Command) -> tuple[object, li
             exchange.arguments,
         )
         return {"created": False}, []
+    if not exchange.name.startswith(RESERVED_PREFIX):  # Only the broker declares these.
+        check_growth(state, vhost, vhost.measure_addition(exchange), "declare the exchange")
     delay_events: list[Event] = []
     if exchange.type == DELAYED_EXCHANGE_TYPE:
         replicas = place_replicas(state, get_mapping(command, "place"))
@@ -110,8 +114,12 @@ def bind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
         check_exclusive_access(state.queue(binding.vhost, binding.destination), connection)
     else:
         state.exchange(binding.vhost, binding.destination)
-    added = state.vhosts[binding.vhost].bind(binding)
-    return None, [DefinitionsChanged(added=[binding])] if added else []
+    vhost = state.vhosts[binding.vhost]
+    if vhost.has_binding(binding.key):
+        return None, []
+    check_growth(state, vhost, vhost.measure_addition(binding), "add the binding")
+    vhost.bind(binding)
+    return None, [DefinitionsChanged(added=[binding])]
 
 
 def unbind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -158,12 +166,14 @@ def declare_queue(state: MetadataState, command: Command) -> tuple[object, list[
             existing, requested.durable, requested.auto_delete, requested.exclusive, requested.arguments
         )
         return {"created": False, "group": existing.group}, []
-    limit = state.vhosts[requested.vhost].limits.get(MAX_QUEUES, -1)
-    if 0 <= limit <= len(state.vhosts[requested.vhost].queues):
+    vhost = state.vhosts[requested.vhost]
+    limit = vhost.limits.get(MAX_QUEUES, -1)
+    if 0 <= limit <= len(vhost.queues):
         raise errors.precondition_failed(
             f"cannot declare queue '{requested.name}': "
             f"queue limit in vhost '{requested.vhost}' ({limit}) is reached"
         )
+    check_growth(state, vhost, vhost.measure_addition(requested), "declare the queue")
     if requested.exclusive in state.closed_connections:
         raise errors.queue_locked(requested.name, requested.vhost)
     if requested.home is None and not requested.replicas:

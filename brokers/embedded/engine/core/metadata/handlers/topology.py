@@ -34,6 +34,7 @@ from brokers.embedded.engine.core.metadata.handlers.names import (
 from brokers.embedded.engine.core.metadata.placement import group_size, requested_group_size
 from brokers.embedded.engine.core.metadata.policies import ALTERNATE_EXCHANGE
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.metadata.table_limits import check_arguments_size
 from brokers.embedded.engine.core.metadata.topology import (
     CONSOLE_VHOST,
     EVENT_EXCHANGE,
@@ -109,6 +110,7 @@ def declare_queue(metadata: Metadata, context: Context, method: m.QueueDeclare) 
         check_forwarding(authorizer, metadata.state.vhost(context.vhost), dead_letter_exchange, key)
     check_queue_arguments(resource(ResourceKind.QUEUE, name, context.vhost), arguments)
     check_replicated(context.vhost, name, durable, method.auto_delete, owner is not None, arguments)
+    check_arguments_size(arguments, "a queue", is_operator=context.user is None)
 
     queue = QueueInfo(
         context.vhost,
@@ -254,6 +256,7 @@ def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDec
         method.internal,
         method.arguments,
     )
+    check_arguments_size(method.arguments, "an exchange", is_operator=context.user is None)
     if method.type == DEDUPLICATION:
         check_deduplication_arguments(method.arguments)
     is_delayed = method.type == DELAYED_EXCHANGE_TYPE
@@ -315,6 +318,7 @@ def bind(metadata: Metadata, context: Context, method: m.QueueBind | m.ExchangeB
             f"cannot bind {binding.kind.value} '{binding.destination}': vhost '{context.vhost}' has reached "
             f"its limit of {MAX_BINDINGS} bindings"
         )
+    check_arguments_size(binding.arguments, "a binding", is_operator=context.user is None)
     return Commit(commands.bind(binding, context.connection), reply_after_commit(reply))
 
 

@@ -1,0 +1,88 @@
+"""Limits the total size of the topology, because a listing of all virtual hosts is one control message.
+
+The size of a resource estimates its largest row in any listing. The limits are checked when a command is
+applied, so concurrent declarations cannot exceed them. They do not depend on the order of the declarations, so
+the definitions of a cluster can always be imported into an empty one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.messages.table_values import arguments_to_json, to_compact_json
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, Binding, Exchange, QueueInfo
+from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.metadata.policies import Policy
+    from brokers.embedded.engine.core.metadata.state import MetadataState
+    from brokers.embedded.engine.core.metadata.vhost import VHost
+
+MAX_VHOST_BYTES = 64 << 20
+MAX_CLUSTER_BYTES = 128 << 20
+"""``control.protocol.MAX_LINE_BYTES`` is larger, because the statistics in a row can exceed their usual size."""
+QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
+"""The usual size of a row without its names and its table."""
+VALUE_BYTES = 16
+"""Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
+
+
+def measure_resource(resource: QueueInfo | Exchange | Binding) -> int:
+    """Return the size of a queue, exchange or binding in bytes, without its policies."""
+    if isinstance(resource, Binding):
+        names = resource.vhost, resource.source, resource.destination, resource.routing_key
+        return BINDING_BYTES + len(to_compact_json(names)) + _measure_table(resource.arguments)
+    size = len(to_compact_json((resource.vhost, resource.name)))
+    if isinstance(resource, Exchange):
+        return EXCHANGE_BYTES + size + _measure_table(resource.arguments)
+    # An export adds the type, which must not make the imported queue larger. The row always contains it.
+    arguments = {key: value for key, value in resource.arguments.items() if key != QUEUE_TYPE}
+    # The queue's default binding has its name twice.
+    return QUEUE_BYTES + 2 * size + _measure_table(arguments)
+
+
+def measure_policies(vhost: str, *policy_tables: Mapping[str, Policy]) -> tuple[int, int]:
+    """Return the total size of the policies, and the size that they can add to each queue or exchange.
+
+    The largest policy of each table counts for every resource, so that no pattern needs to be matched.
+    """
+    total = per_resource = 0
+    for policies in policy_tables:
+        total += sum(POLICY_BYTES + policy.size + policy.pattern_size for policy in policies.values())
+        total += len(policies) * len(to_compact_json(vhost))
+        per_resource += max((policy.size for policy in policies.values()), default=0)
+    return total, per_resource
+
+
+def measure_policy(policy: Policy) -> int:
+    """Return the size that a policy adds to the row of a resource to which it applies."""
+    return len(to_compact_json(policy.name)) + _measure_table(policy.definition)
+
+
+def _measure_table(table: Mapping[str, object]) -> int:
+    if not table:
+        return 0
+    text = to_compact_json(arguments_to_json(table))
+    # Rows repeat some settings, such as the dead letter exchange. Every value follows one of these characters.
+    return 2 * len(text) + VALUE_BYTES * sum(map(text.count, ",[{"))
+
+
+def check_growth(state: MetadataState, vhost: VHost, added_bytes: int, action: str) -> None:
+    """Raise ``AmqpError`` 406 if ``vhost`` may not grow by ``added_bytes``.
+
+    The console's virtual host is exempt, so that the console keeps working in a full cluster.
+    """
+    if added_bytes <= 0 or vhost.name == CONSOLE_VHOST:
+        return
+    if vhost.size + added_bytes > MAX_VHOST_BYTES:
+        scope, limit = f"vhost '{vhost.name}'", MAX_VHOST_BYTES
+    elif sum(other.size for other in state.application_vhosts()) + added_bytes > MAX_CLUSTER_BYTES:
+        scope, limit = "the cluster", MAX_CLUSTER_BYTES
+    else:
+        return
+    raise errors.precondition_failed(
+        f"cannot {action}: the topology of {scope} would exceed its size limit of {limit >> 20} MiB; "
+        "delete queues, exchanges or bindings, or use smaller arguments and policies"
+    )
