@@ -72,9 +72,10 @@ def _measure_table(table: Mapping[str, object]) -> int:
 def check_growth(state: MetadataState, vhost: VHost, added_bytes: int, action: str) -> None:
     """Raise ``AmqpError`` 406 if ``vhost`` may not grow by ``added_bytes``.
 
-    The console's virtual host is exempt, so that the console keeps working in a full cluster.
+    The console's virtual host is exempt, so that the console keeps working in a full cluster. So is a standby,
+    which adds the definitions that its primary has admitted before it removes the old ones.
     """
-    if added_bytes <= 0 or vhost.name == CONSOLE_VHOST:
+    if added_bytes <= 0 or vhost.name == CONSOLE_VHOST or state.site.role == "standby":
         return
     if vhost.size + added_bytes > MAX_VHOST_BYTES:
         scope, limit = f"vhost '{vhost.name}'", MAX_VHOST_BYTES
