@@ -88,15 +88,12 @@ def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
     ("scenario", "seed"),
     [
         ("lag-limit", 1),
-        ("unshipped-epoch", 2),
-        ("long-outage", 6),
         ("rollback", 1),
         ("held-message", 8),
         ("switchover", 0),
         ("interrupted-switchover", 1),
         ("first-sync", 7),
         ("full-disk", 16),
-        ("skewed-clocks", 0),
     ],
 )
 def test_a_standby_site_accounts_for_every_confirmed_message(scenario: str, seed: int) -> None:

@@ -194,8 +194,8 @@ class Pair:
         self.primary, self.standby = new, old
         self.note(f"{new} is the primary")
 
-    async def promote(self, *, force: bool = False) -> None:
-        """Promote the standby, and record what its status has promised."""
+    async def promote(self) -> None:
+        """Promote the standby, with force if it is incomplete, and record what its status has guaranteed."""
         site, asked_at = self.standby, self.loop.now
         status = await site.status()
         age_s, epoch = status.recovery_point_s, status.epoch + 1
@@ -203,7 +203,7 @@ class Pair:
         if status.promotion_wait_s is None:
             self.ledger.unfenced_epochs.add(epoch)
         self.note(f"promote {site} to epoch {epoch}: recovery point {age_s}, wait {status.promotion_wait_s}")
-        await site.send(api.StandbyPromote(status.epoch, force))
+        await site.send(api.StandbyPromote(status.epoch, force=age_s is None))
         await self.until(lambda: site.has_role("primary", epoch), f"{site} becomes the primary")
         self.primary, self.standby = site, self.primary
         self.note(f"{site} is the primary")

@@ -140,7 +140,7 @@ async def unshipped_epoch(pair: Pair) -> None:
             await pair.rejoin()
             await pair.wait(0, 1)
         pair.cut()
-        await pair.promote(force=True)
+        await pair.promote()
         await pair.wait(1, 2)
         pair.heal()
         await pair.rejoin()
@@ -398,7 +398,7 @@ async def first_sync(pair: Pair) -> None:
         await _require_refusal(pair, "during the first sync")
     if pair.rng.random() < 0.5:
         await pair.workload.stop()  # The queues may not exist.
-        await pair.promote(force=True)
+        await pair.promote()
         await pair.workload.declare(pair.primary)
         pair.workload.start()
         pair.heal()
