@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeVar
 
@@ -63,15 +64,12 @@ class SiteComponent(ManagementApi):
 
         Without ``is_local``, leave out the virtual hosts that belong to this site.
         """
-        pending = [
-            (replica, leader, max(leader.outbox.last_index, replica.state.applied))
-            for replica in self._queues.replicas.values()
-            if (leader := replica.leader)
-        ]
+        pending = [(replica, replica.leader) for replica in self._queues.replicas.values() if replica.leader]
+        last_indexes: dict[int, int] = {}
         deadline = self._scheduler.now() + CONFIRM_TIMEOUT_S
         while True:
             unconfirmed = []
-            async for replica, leader, last_index in in_turns(pending):
+            async for replica, leader in in_turns(pending):
                 info = self._state.by_group.get(replica.group)
                 # Without a lease, this node may not know that its site has stopped, and may append further entries.
                 if info is None or info.home is not None or not self._lease.is_current():
@@ -80,10 +78,13 @@ class SiteComponent(ManagementApi):
                     continue
                 # An entry that was proposed and committed during this call proves the leadership at its start,
                 # even if another heartbeat was late since then (Raft paper, section 8).
-                if replica.state.applied > last_index or self._queues.confirm_leadership(replica):
+                has_committed = replica.state.applied > last_indexes.get(replica.group, math.inf)
+                if has_committed or self._queues.confirm_leadership(replica):
                     yield replica, info
-                else:
-                    unconfirmed.append((replica, leader, last_index))
+                    continue
+                unconfirmed.append((replica, leader))
+                if replica.group not in last_indexes:
+                    last_indexes[replica.group] = self._replication.multi.status(replica.group).last
             if not (pending := unconfirmed) or self._scheduler.now() >= deadline:
                 return
             await asyncio.sleep(TICK_S)
