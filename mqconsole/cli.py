@@ -230,7 +230,11 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
         # "demo" creates the database when it starts the console, but its actions need an existing one.
         is_demo_action = subcommand.name == "demo" and not {"start", "stop"}.isdisjoint(arguments)
         if (subcommand.needs_database or is_demo_action) and HELP_OPTIONS.isdisjoint(arguments):
-            _require_database_file()
+            # These two continue "standby rejoin", also on a site that has only ever run the broker.
+            is_failback_step = subcommand.name == "restore" or (
+                subcommand.name == "backup" and arguments[:1] == ["search"]
+            )
+            _require_database_file(can_create=is_failback_step)
         command.run_from_argv([PROGRAM, subcommand.name, *arguments])
     except (ConfigError, ImproperlyConfigured) as error:
         _fail(f"invalid configuration: {error}")
@@ -240,16 +244,26 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
         raise
 
 
-def _require_database_file() -> None:
-    """Exit if the SQLite database is missing. Connecting to it would create an empty file."""
+def _require_database_file(*, can_create: bool) -> None:
+    """Exit if the SQLite database is missing. Connecting to it would create an empty file.
+
+    With ``can_create``, create the database instead if MQ_HOME has a cluster, and therefore is not mistyped.
+    """
+    from django.core.management import call_command
     from django.db import connection
 
+    from brokers.embedded.engine.config import ClusterConfig
+
     name = connection.settings_dict["NAME"]
-    if connection.vendor == "sqlite" and not Path(name).exists():
+    if connection.vendor != "sqlite" or Path(name).exists():
+        return
+    if not (can_create and ClusterConfig.path(paths.data_dir()).exists()):
         _fail(
             f"the console's database {name} does not exist. Create it with '{PROGRAM} run' or "
             f"'{PROGRAM} migrate', or set MQ_HOME to the data directory of an existing installation."
         )
+    print("Creating the console's database, which records this operation.", file=sys.stderr)
+    call_command("migrate", verbosity=0)
 
 
 def _diagnose_database() -> str | None:

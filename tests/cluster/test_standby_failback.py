@@ -131,6 +131,9 @@ def test_every_confirmed_message_survives_a_failover_and_the_failback(sites: tup
     assert min(rehearsal["promotion_s"], rehearsal["copy_s"]) > 0 <= rehearsal["recovery_point_s"]
     assert not list((second.home / "verify").iterdir())
     assert first.standby.status().is_active
+    # The restore below must also work on a site that has never rehearsed, and therefore has no database.
+    for path in second.home.glob("console.sqlite3*"):
+        path.unlink()
 
     # The primary confirms messages that cannot reach the standby, and is then lost.
     second.cluster.kill(NODE)
