@@ -238,7 +238,9 @@ class Command(BaseCommand):
                     self.stderr.write("The sync is complete, and the standby is promotable.", str)
                     return
                 progress = status.progress
-                done = f"Syncing: {progress.queues - progress.behind_count:,} of {progress.queues:,} queues"
+                done = "Syncing"
+                if progress.queues:  # The count is unknown until the primary's definitions have arrived.
+                    done += f": {progress.queues - progress.behind_count:,} of {progress.queues:,} queues"
                 details = (
                     *map(describe_lag, progress.behind[:3]),
                     progress.problem or progress.promotion_blocker,
@@ -282,11 +284,14 @@ def _add_shared_options(parser: ArgumentParser) -> None:
 
 def _format_status(status: SiteStatus) -> str:
     other, progress = status.other_site, status.progress
+    serves = "yes" if status.is_active else "no"
+    if status.role == "primary" and status.is_lag_enforced and not status.is_active:
+        serves += ": blocked by the lag limit. If the standby was not promoted, 'max-lag off' resumes."
     rows = [
         ("Site", status.name),
         ("Role", status.role),
         ("Epoch", str(status.epoch)),
-        ("Serves clients", "yes" if status.is_active else "no"),
+        ("Serves clients", serves),
     ]
     if other is None:
         rows.append(("Other site", "none"))
