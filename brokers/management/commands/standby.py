@@ -298,6 +298,7 @@ def _format_status(status: SiteStatus) -> str:
     else:
         contact = "never" if other.last_contact_s is None else f"{duration(other.last_contact_s)} ago"
         max_lag = "none" if status.max_lag_s is None else duration(status.max_lag_s)
+        behind = f"{progress.behind_count:,}" if other.is_connected or progress.behind_count else "unknown"
         rows += [
             ("Other site", f"{other.name} ({other.role or 'role unknown'}) at {', '.join(other.addresses)}"),
             ("Link", "connected" if other.is_connected else f"not connected, last contact: {contact}"),
@@ -310,7 +311,7 @@ def _format_status(status: SiteStatus) -> str:
                 "Lag limit",
                 max_lag + (" (not enforced yet)" if status.max_lag_s and not status.is_lag_enforced else ""),
             ),
-            ("Queues behind", f"{progress.behind_count:,} of {progress.queues:,}"),
+            ("Queues behind", f"{behind} of {progress.queues:,}"),
             *(("", describe_lag(queue)) for queue in progress.behind),
             ("Problem", progress.problem),
             ("Rolled back", f"{status.rolled_back_queues:,} queues" if status.rolled_back_queues else ""),
