@@ -119,7 +119,8 @@ def test_round_in_progress_is_fenced(
 def test_writer_that_is_replaced_while_it_opens_the_archive_changes_nothing(
     open_archiver: OpenArchiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, files = create_site("a", 1, b"first"), {}
+    site = create_site("a", 1, b"first")
+    files: dict[Path, bytes] = {}
     catch_up(successor := open_archiver(site))
 
     def pause(*arguments: Any) -> None:
