@@ -230,6 +230,10 @@ class Traffic:
             newest[queue, publisher, channel] = number
         return message
 
+    def count_backlog(self) -> int:
+        """Return the number of confirmed messages that no client has acknowledged."""
+        return sum(len(messages - self._settled) for messages in self.confirmed.values())
+
     async def drain(self) -> None:
         """Consume all remaining messages and check that no confirmed message is lost."""
         for queue in sorted(self.queues, key=DEAD_LETTER_QUEUE.__eq__):

@@ -32,6 +32,11 @@ WAIT_TIMEOUT_S = 180.0
 
 def _have_same_applied_index(replicas: Iterable[QueueReplica]) -> bool:
     return len({replica.state.applied for replica in replicas}) == 1
+MAX_BACKLOG_ON_FULL_DISKS = 1000
+"""The acks of more messages can use up the simulation's small preallocated segment before any segment is free.
+
+Consuming then waits for disk space (guarantee 5 in docs/guarantees.md), and must still lose nothing.
+"""
 
 
 class ErrorCollector(logging.Handler):
@@ -94,6 +99,8 @@ class World:
         await self.traffic.stop()
         if self.rng.random() < 0.3:  # consuming must work without free disk space
             self.fault_injector.fill_disks(self.names, 0)
+            if self.traffic.count_backlog() > MAX_BACKLOG_ON_FULL_DISKS:
+                self.loop.call_later(self.wait_timeout_s / 2, self.fault_injector.free_disks)
         await self.traffic.drain()
         self.fault_injector.free_disks()
         await self.compare_replicas()
