@@ -74,7 +74,9 @@ class ClusterState:
     def apply(self, change: Row, now: float) -> None:
         """Apply the initial snapshot or a later change, which was received at the Unix time ``now``."""
         self._header |= {
-            key: change[key] for key in ("version", "cluster", "answered_by", "metadata") if key in change
+            key: change[key]
+            for key in ("version", "cluster", "answered_by", "metadata", "site_role")
+            if key in change
         }
         removed = change.get("removed", {})
         update_records(self._nodes, {row["name"]: row for row in change["nodes"]}, removed.get("nodes", ()))
