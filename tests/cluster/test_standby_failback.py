@@ -24,7 +24,7 @@ from brokers.features.standby.operations.rejoin import Rejoin, RejoinParameters
 from brokers.framework.operations import runner, worker
 from brokers.models import Backup, Operation
 from brokers.models import Cluster as ClusterRow
-from tests.cluster.clients import channel_on, count, get
+from tests.cluster.clients import channel_on, count
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
@@ -50,7 +50,7 @@ class Site:
 
     def start_command(self, *arguments: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [Path(sys.executable).with_name("mqconsole"), *arguments],
+            [sys.executable, "-m", "mqconsole", *arguments],
             cwd=PROJECT_ROOT,
             env=self._env,
             stdin=subprocess.DEVNULL,
@@ -85,11 +85,16 @@ class Site:
         return bodies
 
     def consume(self, queue: str, messages: int | None = None) -> list[bytes]:
-        """Take ``messages`` from ``queue``, by default all, and return their bodies."""
+        """Take ``messages`` from ``queue``, by default all, and return their bodies once the acks are stored."""
         with self.channel() as channel:
-            return [
-                get(channel, queue)[2] for _ in range(count(channel, queue) if messages is None else messages)
-            ]
+            channel.tx_select()  # Only a transaction confirms acks, and the site may be killed next.
+            bodies = []
+            for _ in range(count(channel, queue) if messages is None else messages):
+                method, _properties, body = channel.basic_get(queue)
+                channel.basic_ack(method.delivery_tag)
+                bodies.append(body)
+            channel.tx_commit()
+        return bodies
 
     def wait_for_messages(self, queue: str, messages: int) -> None:
         self.cluster.wait_for(

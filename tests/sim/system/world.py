@@ -32,6 +32,8 @@ WAIT_TIMEOUT_S = 180.0
 
 def _have_same_applied_index(replicas: Iterable[QueueReplica]) -> bool:
     return len({replica.state.applied for replica in replicas}) == 1
+
+
 MAX_BACKLOG_ON_FULL_DISKS = 1000
 """The acks of more messages can use up the simulation's small preallocated segment before any segment is free.
 

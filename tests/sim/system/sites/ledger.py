@@ -69,6 +69,9 @@ class Message:
     """It has the deduplication key of a confirmed message."""
     confirmed_at: float = inf
     acks: int = 0
+    copies: int = 0
+    """How often a consumer has moved the message. It does that again if it disconnects before its ack."""
+    source_acks: int = 0
     """How often a consumer has finished it."""
     is_stranded: bool = False
     is_discarded: bool = False

@@ -350,7 +350,8 @@ async def switchover(pair: Pair) -> None:
         await pair.switch_over(operators=2)
         await pair.wait(0, 2)
     for message in pair.ledger.messages:
-        require(message.acks <= 1, Property.REDELIVERY, f"finished twice: {message}")
+        is_finished_once = message.source_acks <= 1 and message.acks <= max(1, message.copies)
+        require(is_finished_once, Property.REDELIVERY, f"finished twice: {message}")
 
 
 @scenario

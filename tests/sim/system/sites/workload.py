@@ -175,11 +175,17 @@ class Workload:
     async def _consume(self, queue: str, session: Session) -> None:
         rng, client = self._rng, session.client
 
+        def ack_source(tag: int, message: Message) -> None:
+            if not client.is_closed:
+                client.ack(tag)
+                message.source_acks += 1
+
         def finish(tag: int, message: Message, body: bytes) -> None:
             if client.is_closed:
                 return
             if queue == "work":  # A consumer moves a message: it acks after the confirm of the copy.
-                session.publish(MOVED_QUEUE, body, {}, lambda: None if client.is_closed else client.ack(tag))
+                message.copies += 1
+                session.publish(MOVED_QUEUE, body, {}, lambda: ack_source(tag, message))
             elif rng.random() < REJECTED_SHARE.get(queue, 0):
                 client.reject(tag, requeue=False)
             elif rng.random() < 0.1:
