@@ -72,8 +72,7 @@ def test_entry_that_cannot_be_applied_fences_only_its_queue(make_cluster: Callab
             # The queried node may learn of the other replicas' faults slightly later than the client.
             cluster.wait_for(partial(is_fenced, cluster, queue), "the queue is fenced")
         assert "ZeroDivisionError: planted" in cluster.queue("broken")["fault"]
-        publish(channel, "orders", b"3")
-        assert drain_bodies(channel, "orders") == [b"1", b"2", b"3"]
+        publish(channel, "orders", b"3")  # Consumed after the restart, because a kill can lose recent acks.
         channel.queue_delete("deleted")
         channel.queue_declare("deleted", durable=True)
         publish(channel, "deleted", b"new")
@@ -89,7 +88,7 @@ def test_entry_that_cannot_be_applied_fences_only_its_queue(make_cluster: Callab
     cluster.wait_for(lambda: is_fenced(cluster, "broken"), "the queue is fenced again")
     with confirm_channel(cluster, "node1") as channel:
         publish(channel, "orders", b"4")
-        assert drain_bodies(channel, "orders") == [b"4"]
+        assert drain_bodies(channel, "orders") == [b"1", b"2", b"3", b"4"]
     for name in cluster.names:
         cluster.kill(name)
     cluster.program = Cluster.program
