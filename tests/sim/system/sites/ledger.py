@@ -16,7 +16,7 @@ ID_BYTES = 4
 MOVED_QUEUE = "out"
 """The destination of all moves. A move is repeated after a fault, which creates a second message."""
 IN_FLIGHT_S = 0.01
-"""How long a frame can take from a node to a client."""
+"""Maximum latency of a frame from a node to a client."""
 
 
 class Property(StrEnum):
@@ -70,9 +70,9 @@ class Message:
     confirmed_at: float = inf
     acks: int = 0
     copies: int = 0
-    """How often a consumer has moved the message. It does that again if it disconnects before its ack."""
+    """The number of copies that consumers published. A disconnect before the ack causes another."""
     source_acks: int = 0
-    """How often a consumer has finished it."""
+    """The number of acks from its final queue."""
     is_stranded: bool = False
     is_discarded: bool = False
     """An operator has deleted its queue."""

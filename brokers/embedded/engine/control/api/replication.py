@@ -35,7 +35,7 @@ class SiteExchange(Command[SiteReport]):
 
 
 class ReadPosition(NamedTuple):
-    """How far a standby has applied the log of ``group``. Without a ``checksum``, entries are only retained."""
+    """The last entry of ``group`` that a standby has applied. Without a ``checksum``, entries are only retained."""
 
     group: int
     index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index

@@ -1,4 +1,4 @@
-"""How a site changes its role when it hears from the other one. See docs/decisions/0121-standby-site.md.
+"""The role transitions of a site, given the other site's report. See docs/decisions/0121-standby-site.md.
 
 Invariant: a switchover never leaves two active sites. The primary stops first, and resumes only after the standby
 has committed that it declines. The standby takes over only if it has not declined.

@@ -56,7 +56,7 @@ PROGRESS_INTERVAL_S: Final = 1.0
 RECHECK_INTERVAL_S: Final = 30.0
 """The interval at which the positions of idle queues are read again, in case a salvage has reset one."""
 ELECTION_WAIT_S: Final = 0.5
-"""How long a round waits for the leaders of the queues that it has declared."""
+"""Maximum time that a round waits for the leaders of newly declared queues."""
 CLOCK_TOLERANCE_MS: Final = 500
 SWITCHOVER_TIMEOUT_S: Final = 15.0
 """If the standby cannot catch up with a stopped primary in this time, it lets the primary resume."""

@@ -63,7 +63,7 @@ STEP_INTERVAL_S: Final = 0.1
 MAX_SWITCHOVER_LAG_S: Final = 5.0
 """A switchover starts only below this recovery point, because clients wait while the standby catches up."""
 ACK_GRACE_S: Final = 1.0
-"""How long a switchover waits for consumers to ack their messages, and then for those acks to commit."""
+"""Timeout in a switchover for the consumers' acks, and again for the commit of those acks."""
 
 _log = logging.getLogger(__name__)
 

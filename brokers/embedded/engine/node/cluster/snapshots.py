@@ -33,7 +33,7 @@ SNAPSHOT_DELAY_S = 30.0
 LOW_DISK_SNAPSHOT_DELAY_S = 1.0
 """The delay during a disk alarm. A snapshot frees the space of settled messages."""
 RETAIN_UNREAD_S = 600.0
-"""How long unread entries are retained after the last call of the archiver or a standby."""
+"""Retention period of unread entries after the last call of the archiver or a standby."""
 MAX_LOG_FRACTION = 0.25
 """Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MIN_FREE_FRACTION = 0.1
