@@ -21,13 +21,13 @@ from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
     OUTCOME_UNKNOWN,
     UNAVAILABLE,
-    VERSION,
     WATCH,
     ControlError,
     LineBuffer,
     LineStream,
     attach_data,
     auth_failed,
+    build_request,
     check_version,
     decode,
     encode,
@@ -253,7 +253,7 @@ class ControlClient:
                 lines.authenticate(handshake)
                 endpoint.check_identity(handshake.server_hello)
                 lines.deadline = time.monotonic() + timeout_s
-                line = encode({"v": VERSION, "id": 1, "method": method, "params": params})
+                line = encode(build_request(method, params))
                 sent = True
                 lines.write(line)
                 message = lines.read_message()
@@ -446,9 +446,7 @@ async def send_once(
     stream = await _open_session(endpoint, secret, tls)
     try:
         async with asyncio.timeout(command.timeout_s):
-            await stream.write(
-                {"v": VERSION, "id": 1, "method": command.method, "params": command.to_params()}
-            )
+            await stream.write(build_request(command.method, command.to_params()))
             message = await stream.read()
     except (EOFError, OSError) as error:
         raise NodeUnreachable(endpoint, describe_error(error), sent=True) from error
@@ -465,7 +463,7 @@ async def _watch_node(
     """Yield one node's changes until it shuts down. Raise ``NodeUnreachable`` if the connection fails."""
     stream = await _open_session(endpoint, secret, tls)
     try:
-        await stream.write({"v": VERSION, "id": 1, "method": WATCH, "params": params})
+        await stream.write(build_request(WATCH, params))
         while True:
             async with asyncio.timeout(WATCH_TIMEOUT_S):
                 message = await stream.read()

@@ -163,6 +163,11 @@ def _to_str(value: object) -> str:
     return str.__str__(value)
 
 
+def build_request(method: str, params: object) -> dict[str, Any]:
+    """Return a request for a connection that has no other request in flight, so that the ID is constant."""
+    return {"v": VERSION, "id": 1, "method": method, "params": params}
+
+
 def encode(message: dict[str, Any]) -> bytes:
     """Encode ``message`` as a line, followed by its binary ``data``.
 

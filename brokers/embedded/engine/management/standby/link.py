@@ -13,10 +13,10 @@ from brokers.embedded.engine.control.client import describe_error
 from brokers.embedded.engine.control.protocol import (
     NO_QUORUM,
     UNAVAILABLE,
-    VERSION,
     ControlError,
     LineStream,
     bad_params,
+    build_request,
     unavailable,
 )
 from brokers.embedded.engine.hosts import LOOPBACK, MAX_PORT, canonical_host
@@ -74,9 +74,7 @@ class SiteLink:
         stream.read_timeout_s = command.timeout_s
         try:
             async with asyncio.timeout(command.timeout_s):
-                await stream.write(
-                    {"v": VERSION, "id": 1, "method": command.method, "params": command.to_params()}
-                )
+                await stream.write(build_request(command.method, command.to_params()))
             message = await stream.read()
         except (EOFError, OSError) as error:
             stream.abort()
