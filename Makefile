@@ -10,17 +10,17 @@ VERSION = $(shell sed -n 's/^RELEASE = "\(.*\)"/\1/p' brokers/embedded/engine/__
 CONTAINER_ENGINE ?= $(if $(shell command -v docker),docker,podman)
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 
-.PHONY: help run demo nodes setup test pytest test-integration test-extended soak soak-seed soak-consensus soak-simulations soak-histories soak-recovery soak-sites soak-processes soak-rabbitmq soak-differential soak-http soak-releases rabbitmq bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
+.PHONY: help run demo nodes setup test test-integration release-check test-programs rabbitmq container-tools
+.PHONY: bench bench-startup bench-console lock lint lint-code lint-format lint-types lint-imports lint-templates
 
 help:
 	@echo "make run    install the dependencies, then run the broker and the console until Ctrl-C"
 	@echo "make demo   like make run, with a demo shop that sends real traffic"
 	@echo "make nodes  run the broker without a console; JOIN=... (from mqconsole cluster invite) joins a cluster"
 	@echo "make setup  create the virtual environment in $(VENV) and install the dependencies"
-	@echo "make test   run the linters and the fast test tier; needs no root and no system packages"
-	@echo "make test-integration  test with real clusters, a browser and RabbitMQ; reports missing prerequisites"
-	@echo "make test-extended  run the remaining RabbitMQ, Compose, Kubernetes and systemd tests; needed when that code changes"
-	@echo "make soak   run fault injection and older RabbitMQ releases (hours); SEED=n reproduces a run, SEEDS=n sets its length"
+	@echo "make test   run the fast tests; needs no root and no system packages"
+	@echo "make test-integration  run the slower tests, with real clusters, a browser and RabbitMQ; .ci/run adds make test and make lint"
+	@echo "make release-check  run every check, with fresh seeds (hours, resumable); ARGS=--help lists options"
 	@echo "make lint   run the linters"
 	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about 40 minutes) and update docs/performance.md; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
@@ -89,9 +89,13 @@ $(VENV)/.run-installed: requirements/run.lock requirements/setup.sh
 	@touch $@
 
 # Compiling would double the installation time, and the tests import a small part of these packages.
+$(VENV)/.test-installed: requirements/test.lock requirements/setup.sh
+	@sh requirements/setup.sh $(VENV) requirements/test.lock --no-compile
+	@touch $@ $(VENV)/.run-installed
+
 $(VENV)/.dev-installed: requirements/dev.lock requirements/setup.sh
 	@sh requirements/setup.sh $(VENV) requirements/dev.lock --no-compile
-	@touch $@ $(VENV)/.run-installed
+	@touch $@ $(VENV)/.test-installed $(VENV)/.run-installed
 
 # Tests start hundreds of Python processes, so bytecode caching is enabled even if the environment disables it.
 PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
@@ -99,27 +103,26 @@ PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
 # The limit keeps the workers within the port ranges of tests/cluster/harness.py.
 PARALLEL = --maxprocesses 16 --dist loadfile --no-loadscope-reorder
 
-# Linters and tests run in parallel, and a failure of one does not stop the other.
-test: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
-	@$(MAKE) --no-print-directory --jobs=2 --keep-going --output-sync=target lint pytest
+test: $(VENV)/.test-installed $(ASSETS) $(TRANSLATIONS)
+	@$(PYTEST) --tier fast -n $(WORKERS) $(PARALLEL) --junitxml=reports/fast.xml $(PYTEST_ARGS)
 
-# "+" makes the output appear immediately despite --output-sync.
-pytest: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
-	+@$(PYTEST) --tier fast -n $(WORKERS) $(PARALLEL) --durations=10 --junitxml=reports/fast.xml $(PYTEST_ARGS)
+# Integration tests often wait for elections and timers, so they use more workers than cores.
+test-integration: test-programs
+	@$(PYTEST) --tier integration -n $$(($(WORKERS) * 3 / 2)) $(PARALLEL) --junitxml=reports/integration.xml $(PYTEST_ARGS)
 
-test-integration test-extended: test-%: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
+release-check: test-programs
+	@sh requirements/debian.sh extended
+	@exec $(BIN)/python -m tests.release_check $(ARGS)
+
+test-programs: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
-	@# Integration tests often wait for elections and timers, so they use more workers than cores.
-	@$(PYTEST) --tier $* -n $(if $(filter integration,$*),$$(($(WORKERS) * 3 / 2)),$(WORKERS)) $(PARALLEL) --durations=25 \
-		--junitxml=reports/$*.xml $(PYTEST_ARGS)
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.
 rabbitmq: $(VENV)/.dev-installed
 	@[ -n "$${MQ_RABBITMQ_DIR:-}" ] || sh requirements/conda-forge.sh $(VENV)/rabbitmq rabbitmq-server=4.2.5
 
-.PHONY: container-tools
 container-tools: $(VENV)/.dev-installed
 	@sh requirements/conda-forge.sh $(VENV)/container-tools actionlint coredns docker-compose=5.5.1 etcd=3.4.16 \
 		kubernetes-client=1.34.3 kubernetes-helm=4.2.0 kubernetes-server=1.34.3
@@ -142,58 +145,6 @@ lint-imports: $(VENV)/.dev-installed
 lint-templates: $(VENV)/.dev-installed
 	$(BIN)/djlint templates --lint --quiet
 
-# ":=" draws the random seed once. "?=" would draw a new one at every use.
-ifndef SEED
-SEED := $(strip $(shell od -An -N3 -tu4 /dev/urandom))
-endif
-SEEDS ?= 100
-
-# Every part runs even if an earlier one fails.
-soak:
-	@$(MAKE) --no-print-directory --keep-going SEED=$(SEED) \
-		soak-consensus soak-simulations soak-histories soak-recovery soak-sites soak-processes soak-rabbitmq soak-differential soak-http soak-releases
-
-soak-seed:
-	@echo "soak: to reproduce this run, pass SEED=$(SEED) SEEDS=$(SEEDS)"
-
-soak-consensus: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $$(($(SEEDS) * 100)) --keep-going
-
-soak-simulations: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.sim.system --seed $(SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.archive --seed $(SEED) --seeds $(SEEDS)
-
-soak-histories: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.sim.system --workload gates --seed $(SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.system --workload groups --seed $(SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.system --workload history --seed $(SEED) --seeds $$(($(SEEDS) * 10)) --jobs $(WORKERS)
-	$(BIN)/python -m tests.sim.system --workload mqtt --seed $(SEED) --seeds $$(($(SEEDS) * 5)) --jobs $(WORKERS)
-
-soak-recovery: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.sim.system --workload recovery --seed $(SEED) --seeds $$(($(SEEDS) * 10)) --jobs $(WORKERS)
-
-soak-sites: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.sim.system --workload sites --seed $(SEED) --seeds $$(($(SEEDS) * 3)) --jobs $(WORKERS)
-
-soak-processes: $(VENV)/.dev-installed soak-seed
-	$(BIN)/python -m tests.cluster.chaos --seed $(SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.cluster.chaos_machines --seed $(SEED) --seeds $(SEEDS)
-
-soak-rabbitmq: $(TRANSLATIONS) rabbitmq soak-seed
-	@export CHAOS=$(SEED):$(SEEDS) && $(PYTEST) -x tests/peers/chaos.py $(PYTEST_ARGS)
-	@export CONSERVATION_EXAMPLES=$(SEEDS) && $(PYTEST) --hypothesis-seed $(SEED) tests/peers/test_conservation.py
-
-soak-differential: $(TRANSLATIONS) rabbitmq soak-seed
-	@export DIFFERENTIAL=$(SEED):$(SEEDS) && $(PYTEST) tests/peers/test_differential.py $(PYTEST_ARGS)
-
-soak-http: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) soak-seed
-	@export HTTP_FUZZ=$(SEED):$(SEEDS) && $(PYTEST) tests/cluster/fuzz/test_apis.py $(PYTEST_ARGS)
-
-# All other tests with the "soak" marker: RabbitMQ 3.10, the migration from it to 4.2, and more fault combinations.
-soak-releases: $(TRANSLATIONS) rabbitmq
-	@sh requirements/debian.sh soak
-	@$(PYTEST) --tier soak --ignore tests/peers/chaos.py --ignore tests/cluster/fuzz $(PYTEST_ARGS)
-
 bench: rabbitmq
 	@sh requirements/conda-forge.sh $(VENV)/mosquitto mosquitto
 	$(BIN)/python -m tests.bench $(BENCH_ARGS)
@@ -213,6 +164,7 @@ lock: $(VENV)/.dev-installed
 	$(LOCK) --output-file requirements/run.lock pyproject.toml
 	$(LOCK) --output-file requirements/npm.lock requirements/npm.in
 	$(LOCK) --output-file requirements/dev.lock --constraints requirements/run.lock --group dev pyproject.toml
+	$(LOCK) --output-file requirements/test.lock --constraints requirements/dev.lock --group test pyproject.toml
 	$(LOCK) --output-file requirements/amqp10.lock --constraints requirements/dev.lock requirements/amqp10.in
 	$(LOCK) --output-file requirements/image.lock --constraints requirements/dev.lock --all-extras pyproject.toml
 	$(LOCK) --output-file requirements/build.lock --constraints requirements/dev.lock requirements/build.in

@@ -2,12 +2,12 @@
 # Installs the Debian packages that a test tier needs. Without root or passwordless sudo, it lists what will be skipped.
 #
 #   debian.sh integration   Chromium, RabbitMQ's Java client, Node.js, nginx, PostgreSQL, Redis, Podman and tools
-#   debian.sh soak          Debian 12's RabbitMQ 3.10, and iproute2
+#   debian.sh extended      Debian 12's RabbitMQ 3.10, and iproute2
 #
 # The packages' services are kept from starting: tests start their own instances on free ports.
 set -eu
 
-tier=${1:?usage: debian.sh integration|soak}
+tier=${1:?usage: debian.sh integration|extended}
 missing=
 if [ "$(id -u)" = 0 ]; then
     sudo=
@@ -68,7 +68,7 @@ fetch_extras() {
 }
 
 have ip || [ -x /usr/sbin/ip ] || missing="$missing iproute2"
-if [ "$tier" = soak ]; then
+if [ "$tier" = extended ]; then
     [ -x /usr/lib/rabbitmq/bin/rabbitmq-server ] || missing="$missing rabbitmq-server"
 else
     have chromium || have chromium-browser || missing="$missing chromium"

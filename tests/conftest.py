@@ -9,8 +9,8 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,7 @@ from xdist.scheduler import LoadFileScheduling
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import failures
+from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
 
 # Otherwise every test client scans all static files before its first request.
@@ -84,15 +85,37 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
         failures.append(report.nodeid)
 
 
-@pytest.fixture(scope="session")
-def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A migrated SQLite database for tests to copy. Migrating takes seconds, so one worker does it for all."""
+@contextmanager
+def _lock_shared_path(tmp_path_factory: pytest.TempPathFactory, name: str) -> Iterator[Path]:
+    """Yield a temporary path that all workers of this run share, to one worker at a time."""
     shared = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         shared = shared.parent
-    path = shared / "migrated.sqlite3"
-    with (shared / "migrated.lock").open("w") as lock:
+    with (shared / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        yield shared / name
+
+
+@pytest.fixture(scope="session")
+def compiled_tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the checkout with the compiled engine. Compiling takes minutes, so one worker does it for all."""
+    require_program("gcc", "gcc python3-dev")
+    with _lock_shared_path(tmp_path_factory, "build") as build_dir:
+        tree = build_dir / "compiled"
+        if not tree.exists():
+            subprocess.run(
+                [sys.executable, "compile_engine.py", build_dir],
+                cwd=PROJECT_ROOT,
+                env={**os.environ, "CFLAGS": "-O0"},  # This saves a third of the build time.
+                check=True,
+            )
+    return tree
+
+
+@pytest.fixture(scope="session")
+def migrated(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A migrated SQLite database for tests to copy. Migrating takes seconds, so one worker does it for all."""
+    with _lock_shared_path(tmp_path_factory, "migrated.sqlite3") as path:
         if not path.exists():
             home = tmp_path_factory.mktemp("migrated")
             inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}

@@ -1,4 +1,4 @@
-"""A pytest plugin that reruns an integration or extended test once if it only timed out.
+"""A pytest plugin that reruns an integration test once if it only timed out.
 
 pytest-rerunfailures performs the rerun. This module decides which failures qualify, because the library's own
 filters let a timeout hide an assertion that failed just before it. See docs/testing.md.
@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from tests.tiers import EXTENDED, INTEGRATION, selected_tier
+from tests.tiers import INTEGRATION, tier_of
 from tests.timeouts import ReadinessTimeout
 
 _HAS_REAL_FAILURE: Final = pytest.StashKey[bool]()
@@ -53,7 +53,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("flaky"):
             raise pytest.UsageError(f"{item.nodeid}: the flaky marker bypasses the rerun policy; remove it")
-        if selected_tier(config) in (INTEGRATION, EXTENDED):
+        if config.getoption("tier") and tier_of(item) == INTEGRATION:
             item.add_marker(pytest.mark.flaky(reruns=1, condition=partial(_has_only_timed_out, item)))
 
 

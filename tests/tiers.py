@@ -1,4 +1,4 @@
-"""A pytest plugin that assigns every test to exactly one tier and selects a tier with ``--tier``.
+"""A pytest plugin that assigns every test to exactly one tier and selects tiers with ``--tier``.
 
 A test belongs to the tier of its folder, unless a marker with the name of a later tier moves it there.
 See docs/testing.md.
@@ -6,6 +6,7 @@ See docs/testing.md.
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -15,15 +16,13 @@ import pytest
 FAST: Final = "fast"
 INTEGRATION: Final = "integration"
 EXTENDED: Final = "extended"
-SOAK: Final = "soak"
-TIERS: Final = (FAST, INTEGRATION, EXTENDED, SOAK)
-ALL: Final = "all"
+TIERS: Final = (FAST, INTEGRATION, EXTENDED)
 
 FOLDER_TIERS: Final = {
-    "peers": INTEGRATION,
     "containers": INTEGRATION,
-    "browser": INTEGRATION,
     "packaging": INTEGRATION,
+    "peers": INTEGRATION,
+    "browser": INTEGRATION,
     "cluster": INTEGRATION,
     "smoke": FAST,
     "sim": FAST,
@@ -33,21 +32,25 @@ FOLDER_TIERS: Final = {
 """The default tier of each folder in ``tests/``. Folders run in this order: slow files first, so that all workers
 finish at about the same time."""
 
+_MODULE_MARKER: Final = re.compile(
+    rf"^pytestmark = \[?pytest\.mark\.({INTEGRATION}|{EXTENDED})\b", re.MULTILINE
+)
 
-def selected_tier(config: pytest.Config) -> str:
-    """Return the ``--tier`` option. The default is all tiers if paths were given, otherwise the fast tier."""
-    default = ALL if config.args_source is pytest.Config.ArgsSource.ARGS else FAST
-    return str(config.getoption("tier") or default)
+
+def selected_tiers(config: pytest.Config) -> tuple[str, ...]:
+    """Return the ``--tier`` options. The default is all tiers if paths were given, otherwise the fast tier."""
+    default = TIERS if config.args_source is pytest.Config.ArgsSource.ARGS else (FAST,)
+    return tuple(config.getoption("tier") or default)
 
 
 def tier_of(item: pytest.Item) -> str:
     """Return the latest tier among the test's folder and markers."""
-    marked = [tier for tier in TIERS[1:] if item.get_closest_marker(tier)]
-    return max([FOLDER_TIERS[_folder_of(item.path, item.config)], *marked], key=TIERS.index)
+    marked = [marker.name for marker in item.iter_markers() if marker.name in TIERS]
+    return max([FOLDER_TIERS[folder_of(item.path, item.config)], *marked], key=TIERS.index)
 
 
 @cache
-def _folder_of(path: Path, config: pytest.Config) -> str:
+def folder_of(path: Path, config: pytest.Config) -> str:
     """Return the first component of ``path`` below ``tests/``, or an empty string for any other path."""
     tests = config.rootpath / "tests"
     return path.relative_to(tests).parts[0] if tests in path.parents else ""
@@ -56,8 +59,9 @@ def _folder_of(path: Path, config: pytest.Config) -> str:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
-        choices=(*TIERS, ALL),
-        help="run only the tests of this tier (default: fast, or all if paths are given)",
+        action="append",
+        choices=TIERS,
+        help="run only the tests of this tier; repeatable (default: fast, or all tiers if paths are given)",
     )
 
 
@@ -67,34 +71,38 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header(config: pytest.Config) -> str:
-    return f"tier: {selected_tier(config)}"
+    return f"tiers: {', '.join(selected_tiers(config))}"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the folders of later tiers. Markers only move tests to a later tier, so no test is missed."""
-    selected = selected_tier(config)
-    default = FOLDER_TIERS.get(_folder_of(collection_path, config), FAST)
-    return True if selected != ALL and TIERS.index(default) > TIERS.index(selected) else None
+    """Do not import the folders and modules of later tiers, whose dependencies may not be installed.
+
+    Markers only move tests to a later tier, so no test is missed.
+    """
+    tiers = [FOLDER_TIERS.get(folder_of(collection_path, config), FAST)]
+    if collection_path.suffix == ".py":
+        tiers += _MODULE_MARKER.findall(collection_path.read_text(encoding="utf-8"))
+    return True if max(map(TIERS.index, tiers)) > max(map(TIERS.index, selected_tiers(config))) else None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> None:
     """Report a test file outside the known folders as a collection error."""
-    if _folder_of(module_path, parent.config) not in FOLDER_TIERS:
+    if folder_of(module_path, parent.config) not in FOLDER_TIERS:
         raise parent.CollectError(
             f"{module_path} belongs to no tier: move it, or add its folder to FOLDER_TIERS in tests/tiers.py"
         )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    selected = selected_tier(config)
-    if selected == ALL:
+    selected = selected_tiers(config)
+    if selected == TIERS:
         return
-    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != selected])
+    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in selected])
     folders = list(FOLDER_TIERS)
     # The files that share a cluster run together, because an idle cluster uses a tenth of a core.
     sharing = {item.path for item in items if "_reusable_clusters" in getattr(item, "fixturenames", ())}
     items[:] = sorted(
-        (item for item in items if tier_of(item) == selected),
-        key=lambda item: (folders.index(_folder_of(item.path, config)), item.path in sharing),
+        (item for item in items if tier_of(item) in selected),
+        key=lambda item: (folders.index(folder_of(item.path, config)), item.path in sharing),
     )

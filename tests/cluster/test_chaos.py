@@ -19,7 +19,7 @@ def test_no_message_is_lost_under_random_faults(tmp_path: Path) -> None:
     chaos(tmp_path, 1, DURATION_S)
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_no_message_is_lost_when_second_machine_fails_during_replacement(tmp_path: Path) -> None:
     require_namespaces()
     with SharedClusterRunner() as runner:

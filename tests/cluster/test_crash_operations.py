@@ -221,7 +221,9 @@ def assert_all_present(received: list[tuple[int, dict[str, Any]]]) -> Counter[in
 # Tests
 
 
-@pytest.mark.parametrize("victim", ["console", pytest.param("node", marks=pytest.mark.soak)], indirect=True)
+@pytest.mark.parametrize(
+    "victim", ["console", pytest.param("node", marks=pytest.mark.extended)], indirect=True
+)
 def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     rng = random.Random(victim)
     dlq = create_dead_letters(stack, victim)
@@ -262,7 +264,9 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
         assert set(counts.values()) == {1}
 
 
-@pytest.mark.parametrize("victim", [pytest.param("console", marks=pytest.mark.soak), "node"], indirect=True)
+@pytest.mark.parametrize(
+    "victim", [pytest.param("console", marks=pytest.mark.extended), "node"], indirect=True
+)
 def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
     prefix = f"{victim}."
@@ -290,7 +294,7 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     assert assert_succeeded(stack, verify, None)["result"]["messages"] == sum(messages.values())
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 @pytest.mark.parametrize("victim", ["console", "node"], indirect=True)
 def test_verify_discard_and_export(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
@@ -346,7 +350,7 @@ def test_drill_and_recovery(stack: Stack, recovery_point: str) -> None:
     assert backup_created_by(stack, recovery)[1][BACKED_UP_QUEUE] == MESSAGE_COUNT
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_web_server_killed_while_accepting_an_operation(stack: Stack) -> None:
     """The operation runs completely or not at all. It is never left half started."""
     rng = random.Random("order")

@@ -1,4 +1,4 @@
-"""The compiled build behaves like the interpreted one. The tests of this file share one build."""
+"""The compiled build behaves like the interpreted one."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from typing import Final
 
 import pytest
 
-from compile_engine import ENGINE, SOURCE_ROOT
-from tests.prerequisites import require_program
+from compile_engine import ENGINE
 
 TIMEOUT_S: Final = 1000
 SIMULATIONS: Final = {
@@ -30,7 +29,7 @@ SIMULATIONS: Final = {
 REAL_VALUES: Final = re.compile(r"[\d.]+ s of CPU time|/tmp\w+")
 """The parts of a simulation's output that are not simulated: its CPU time and its temporary folders."""
 SUITES: Final = {
-    "integration": (
+    "cluster": (
         "tests/cluster/test_dead_letters.py::test_dead_letter_exchange_routes_to_several_queues",
         "tests/cluster/test_direct_reply.py",
         "tests/cluster/test_shovels.py::test_no_publish_overtakes_a_rejected_one",
@@ -42,7 +41,7 @@ SUITES: Final = {
         "tests/cluster/conformance/test_exchanges.py::test_fanout_routes_to_all_queues",
     ),
     # Failover, restart, malformed input, and large bodies that must not be copied.
-    "fast": (
+    "core": (
         "tests/smoke/test_broker.py",
         "tests/unit/engine/amqp",
         "tests/unit/engine/session/test_large_messages.py",
@@ -65,23 +64,14 @@ def run_python(tree: Path, *arguments: str, **env: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The compiled tree. It is not optimized, which saves a third of the build time."""
-    require_program("gcc", "gcc python3-dev")
-    build_dir = tmp_path_factory.mktemp("build")
-    run_python(SOURCE_ROOT, "compile_engine.py", str(build_dir), CFLAGS="-O0")
-    return build_dir / "compiled"
-
-
-@pytest.fixture(scope="module")
-def interpreted_tree(tree: Path) -> Path:
+def interpreted_tree(compiled_tree: Path) -> Path:
     """The same files without the extensions. The checkout would send another version, which includes its commit."""
-    copy = tree.with_name("interpreted")
-    shutil.copytree(tree, copy, symlinks=True, ignore=shutil.ignore_patterns("*.so"))
+    copy = compiled_tree.with_name("interpreted")
+    shutil.copytree(compiled_tree, copy, symlinks=True, ignore=shutil.ignore_patterns("*.so"))
     return copy
 
 
-def test_the_nodes_of_a_test_cluster_run_compiled_code(tree: Path, tmp_path: Path) -> None:
+def test_the_nodes_of_a_test_cluster_run_compiled_code(compiled_tree: Path, tmp_path: Path) -> None:
     script = """
 import pathlib, sys
 from tests.cluster.harness import Cluster
@@ -89,20 +79,22 @@ with Cluster(pathlib.Path(sys.argv[1]), nodes=1) as cluster:
     cluster.start()
     print(pathlib.Path(f"/proc/{cluster.pid('node1')}/maps").read_text())
 """
-    maps = run_python(tree, "-c", script, str(tmp_path / "home"))
-    assert f"{tree / ENGINE}/native__mypyc." in maps
+    maps = run_python(compiled_tree, "-c", script, str(tmp_path / "home"))
+    assert f"{compiled_tree / ENGINE}/native__mypyc." in maps
 
 
 @pytest.mark.parametrize("workload", SIMULATIONS)
-def test_both_builds_produce_the_same_history(tree: Path, interpreted_tree: Path, workload: str) -> None:
+def test_both_builds_produce_the_same_history(
+    compiled_tree: Path, interpreted_tree: Path, workload: str
+) -> None:
     interpreted, compiled = (
         REAL_VALUES.sub("", run_python(root, "-m", *SIMULATIONS[workload].split())).splitlines()
-        for root in (interpreted_tree, tree)
+        for root in (interpreted_tree, compiled_tree)
     )
     assert compiled == interpreted != []
 
 
-@pytest.mark.parametrize("tier", SUITES)
-def test_selected_tests_pass_on_the_compiled_build(tree: Path, tmp_path: Path, tier: str) -> None:
-    options = f"--basetemp={tmp_path / 'tests'}", f"--tier={tier}", "--exitfirst"
-    run_python(tree, "-m", "pytest", *options, *SUITES[tier], MQ_HOME=str(tmp_path))
+@pytest.mark.parametrize("suite", SUITES)
+def test_selected_tests_pass_on_the_compiled_build(compiled_tree: Path, tmp_path: Path, suite: str) -> None:
+    options = f"--basetemp={tmp_path / 'tests'}", "--exitfirst"
+    run_python(compiled_tree, "-m", "pytest", *options, *SUITES[suite], MQ_HOME=str(tmp_path))

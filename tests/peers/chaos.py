@@ -34,7 +34,7 @@ from tests.peers.clients import require_rabbitmq
 from tests.peers.operation_runner import VHOST, Trial
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.extended
 
 FIRST_SEED, _colon, SEED_COUNT = os.environ.get("CHAOS", "1:1").partition(":")
 NODES: Final = 3

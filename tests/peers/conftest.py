@@ -73,7 +73,7 @@ def _extend_timeouts() -> Iterator[None]:
 
 @pytest.fixture(
     scope="package",
-    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.soak)],
+    params=[REFERENCE, pytest.param(OLDEST, marks=pytest.mark.extended)],
     ids=lambda release: release.series,
 )
 def release(request: pytest.FixtureRequest) -> Release:

@@ -89,7 +89,7 @@ def example(*kinds: str) -> Callable[[Example], Example]:
     return register
 
 
-@pytest.fixture(scope="module", params=["embedded", "4.2", pytest.param("3.10", marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=["embedded", "4.2", pytest.param("3.10", marks=pytest.mark.extended)])
 def target_cluster(
     request: pytest.FixtureRequest,
     supervised: ClusterConfig,

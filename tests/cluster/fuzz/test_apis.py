@@ -27,7 +27,7 @@ from tests.cluster.fuzz.target import OPERATIONS, Target
 from tests.cluster.stack import ADMIN
 from tests.peers.management_scenario import READS, SETUP, SHOVEL, TEARDOWN, Step
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.extended
 
 SEED, ROUNDS = map(int, os.environ.get("HTTP_FUZZ", "0:2").split(":"))
 MUTATIONS: Final = 8

@@ -55,7 +55,7 @@ def run_seeds(seeds: range, run_seed: RunSeed, rng: random.Random, folder: Path 
     failed = {seed for group in failures.values() for seed in group}
     times = os.times()
     cpu_s = (times.children_user + times.children_system) / len(seeds)
-    print(f"{len(seeds)} seeds, {len(failed)} failed, {cpu_s:.2f} s of CPU time per seed")
+    print(f"{len(seeds)} seeds, {cpu_s:.2f} s of CPU time per seed; failed: {sorted(failed) or 'none'}")
     for violated, group in sorted(failures.items()):
         print(f"  {violated}: {len(group)} seeds: {' '.join(map(str, sorted(group)[:20]))}")
     return int(bool(failed))

@@ -1,0 +1,181 @@
+"""The parts of the release check, and the files that each one covers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Final
+
+from mqconsole.paths import SOURCE_ROOT
+
+# The patterns are relative to the repository, and "*" also matches "/".
+ENGINE: Final = (
+    *("brokers/embedded/engine/*", "brokers/environment/*", "brokers/patterns/*"),
+    *("brokers/content_encoding.py", "brokers/hardware.py"),
+)
+PRODUCT: Final = ("brokers/*", "monitoring/*", "mqconsole/*", "templates/*", "manage.py")
+PAGES: Final = (*PRODUCT, "static/*", "assets/*", "locale/*")
+DOCUMENTATION: Final = ("*.md", "docs/*", "mkdocs.yml")
+DEPLOYMENT: Final = (*PAGES, "deploy/*", "compile_engine.py", "hatch_build.py")
+SIMULATOR: Final = (*ENGINE, "tests/sim/*")
+EVERYTHING: Final = ("*",)
+
+PYTEST: Final = "python -m pytest"
+IMAGE_PART: Final = "image"
+UNAVAILABLE_CHECKS: Final[dict[str, str]] = {}
+"""The checks that no part runs, with the reason. Every report lists them."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """A shell command that takes at most 20 minutes, and the patterns of the files whose changes it checks."""
+
+    name: str
+    command: str
+    covers: tuple[str, ...]
+    test_files: tuple[str, ...] = ()
+    batch_size: int = 0
+    """If not 0, the command runs repeatedly, with ``{seed}`` and ``{count}`` for this many fresh seeds."""
+    needs: str | None = None
+    """An earlier part that prepares a cache for this one."""
+
+
+@dataclass(frozen=True)
+class Folder:
+    """Test files below ``tests/``, whose integration and extended tests run in ``shards`` parts."""
+
+    name: str
+    patterns: tuple[str, ...]
+    covers: tuple[str, ...]
+    shards: int = 1
+    needs: str | None = None
+
+
+# Some tests run commands or read tables from the documentation, so their folders cover it too.
+FOLDERS: Final = (
+    Folder(IMAGE_PART, ("containers/test_image.py",), DEPLOYMENT),
+    Folder(
+        "compiled-build", ("packaging/test_compiled_build.py",), (*SIMULATOR, *PRODUCT, "compile_engine.py")
+    ),
+    Folder("packaging", ("packaging/*",), (*DEPLOYMENT, *DOCUMENTATION, ".github/*")),
+    Folder("rabbitmq-operations", ("peers/test_operations.py",), PRODUCT),
+    Folder("rabbitmq", ("peers/test_*",), (*PRODUCT, *DOCUMENTATION), shards=8),
+    Folder("conformance", ("cluster/conformance/*",), PRODUCT),
+    Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
+    Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
+    Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
+    Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
+    Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=3, needs=IMAGE_PART),
+    Folder("client-suites", ("client_suites/*",), ("brokers/embedded/*", *ENGINE), shards=2),
+    Folder("simulations", ("sim/*",), (*SIMULATOR, "brokers/*"), shards=2),
+    Folder("console", ("console/*",), EVERYTHING),
+    Folder("unit", ("*",), EVERYTHING),
+)
+"""A test file belongs to the first entry that matches it, so every file is in exactly one part."""
+
+SYSTEM: Final = "python -m tests.sim.system --seed {seed} --seeds {count} --workload"
+SEEDED_PARTS: Final = (
+    Part(
+        "seeds-raft",
+        "python -m tests.sim.run --seed {seed} --seeds {count} --keep-going",
+        SIMULATOR,
+        batch_size=100,
+    ),
+    *(
+        Part(f"seeds-{workload}", f"{SYSTEM} {workload}", SIMULATOR, batch_size=batch_size)
+        for workload, batch_size in {
+            "traffic": 1,
+            "gates": 1,
+            "groups": 1,
+            "history": 10,
+            "mqtt": 4,
+            "recovery": 10,
+            "sites": 2,
+        }.items()
+    ),
+    Part(
+        "seeds-archive",
+        "python -m tests.sim.archive --seed {seed} --seeds {count}",
+        (*SIMULATOR, "brokers/*"),
+        batch_size=1,
+    ),
+    Part(
+        "seeds-processes", "python -m tests.cluster.chaos --seed {seed} --seeds {count}", ENGINE, batch_size=1
+    ),
+    Part(
+        "seeds-machines",
+        "python -m tests.cluster.chaos_machines --seed {seed} --seeds {count}",
+        PRODUCT,
+        batch_size=1,
+    ),
+    Part(
+        "seeds-rabbitmq-faults",
+        f"CHAOS={{seed}}:{{count}} {PYTEST} tests/peers/chaos.py",
+        PRODUCT,
+        ("tests/peers/chaos.py",),
+        batch_size=1,
+    ),
+    Part(
+        "seeds-conservation",
+        f"CONSERVATION_EXAMPLES=3 {PYTEST} --hypothesis-seed {{seed}} tests/peers/test_conservation.py",
+        (*PRODUCT, "tests/peers/test_conservation.py"),
+        batch_size=1,
+    ),
+    Part(
+        "seeds-differential",
+        f"DIFFERENTIAL={{seed}}:{{count}} {PYTEST} tests/peers/test_differential.py",
+        (*ENGINE, "tests/peers/test_differential.py"),
+        batch_size=20,
+    ),
+    Part(
+        "seeds-http",
+        f"HTTP_FUZZ={{seed}}:2 {PYTEST} tests/cluster/fuzz/test_apis.py",
+        PRODUCT,
+        ("tests/cluster/fuzz/test_apis.py",),
+        batch_size=1,
+    ),
+)
+
+
+def list_parts(root: Path = SOURCE_ROOT) -> list[Part]:
+    """Return all parts in the order in which they start."""
+    return [
+        Part("lint", "make --keep-going lint", EVERYTHING),
+        Part("fast", 'make test WORKERS=1 PYTEST_ARGS="$PYTEST_ADDOPTS"', EVERYTHING),
+        *_split_tests(root),
+        *SEEDED_PARTS,
+    ]
+
+
+def _split_tests(root: Path) -> Iterator[Part]:
+    # The files of one directory stay adjacent, because they share fixtures.
+    paths = sorted(root.glob("tests/**/test_*.py"), key=lambda path: (path.parent, path.name))
+    seeded = {file for part in SEEDED_PARTS for file in part.test_files}
+    remaining = [file for path in paths if (file := str(path.relative_to(root))) not in seeded]
+    for folder in FOLDERS:
+        files = [file for file in remaining if _matches(file.removeprefix("tests/"), folder.patterns)]
+        remaining = [file for file in remaining if file not in files]
+        for index in range(min(folder.shards, len(files))):
+            shard = tuple(files[index :: folder.shards])
+            name = folder.name if folder.shards == 1 else f"{folder.name}-{index + 1}"
+            command = f"{PYTEST} --tier integration --tier extended {' '.join(shard)}"
+            yield Part(name, command, folder.covers, shard, needs=folder.needs)
+
+
+def select_covering(parts: Sequence[Part], changed_files: Iterable[str]) -> list[Part]:
+    """Return the parts that check any of the files.
+
+    A file that no part names, such as a lock file or a shared test helper, can affect every part and selects all.
+    """
+    names: set[str] = set()
+    for file in changed_files:
+        covering = [part for part in parts if file in part.test_files or _matches(file, part.covers)]
+        is_named = any(part.covers != EVERYTHING or file in part.test_files for part in covering)
+        names.update(part.name for part in (covering if is_named else parts))
+    return [part for part in parts if part.name in names]
+
+
+def _matches(file: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatch(file, pattern) for pattern in patterns)
