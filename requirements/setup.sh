@@ -67,4 +67,5 @@ if ! { [ -x "$venv/bin/python" ] && is_new_enough "$venv/bin/python" \
 fi
 
 echo "setup: installing $lock (this can take a minute or two)"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input --require-hashes "$@" -r "$lock"
+# A lock file lists every dependency, so there is nothing to resolve.
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input --require-hashes --no-deps "$@" -r "$lock"

@@ -9,8 +9,8 @@ permissions:
   contents: read
 
 jobs:
-  test:
-    uses: ./.github/workflows/test.yml
+  release-check:
+    uses: ./.github/workflows/nightly.yml
 
   # [tool.cibuildwheel] in pyproject.toml has the settings.
   platform-wheels:
@@ -77,7 +77,7 @@ jobs:
 
   # This is a separate job, so that no build step can use its token.
   draft:
-    needs: [test, build]
+    needs: [release-check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

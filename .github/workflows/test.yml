@@ -5,7 +5,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  workflow_call:
 
 permissions:
   contents: read
@@ -16,13 +15,8 @@ concurrency:
 
 jobs:
   test:
-    name: make ${{ matrix.target }}
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [test, test-integration]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     # The integration tier needs Debian 12's packages, and root for network namespaces and Podman.
     container:
       image: python:3.11-bookworm
@@ -36,13 +30,12 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --system --add safe.directory '*'
-      - if: matrix.target == 'test-integration'
-        uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make ${{ matrix.target }}
+      - run: .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v4
         with:
-          name: reports-${{ matrix.target }}
+          name: reports
           path: reports/

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.conf import settings as django_settings
 from django.contrib.auth.models import Group
 from django.test import Client
+from django.urls import resolve
 from django.utils import timezone, translation
 
 from brokers import adapters
 from brokers.features.backups import schedule
 from brokers.framework.live import watcher
 from brokers.framework.live.query_cache import query_cache
+from brokers.framework.ui import base
 from brokers.models import Backup, Cluster
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster, queue
@@ -27,6 +31,15 @@ ROLES = ("viewer", "operator", "admin")
 def _fast_password_hasher(settings: Any) -> None:
     """Use a fast hasher, because test passwords need no protection."""
     settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _cache_resolved_links() -> Iterator[None]:
+    """Resolve each link of the sidebar once. Resolving them for every page took a sixth of its time."""
+    with pytest.MonkeyPatch.context() as patched:
+        resolve_in = cache(resolve)
+        patched.setattr(base, "resolve", lambda path: resolve_in(path, django_settings.ROOT_URLCONF))
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -18,6 +18,8 @@ from mqconsole import pre_release_database
 from mqconsole.accounts.models import ProviderGrant
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.integration
+
 READ_CONVERTED = """
 import json
 from django.core.management import call_command

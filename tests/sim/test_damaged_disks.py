@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
-from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.sim.commands import run_module
 from tests.sim.system.damaged_disks import SCENARIOS
-from tests.timeouts import WAIT_TIMEOUT_S
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_data_loss_is_reported(scenario: str) -> None:
-    command = [sys.executable, "-m", "tests.sim.system.damaged_disks", scenario]
-    result = subprocess.run(
-        command, cwd=PROJECT_ROOT, capture_output=True, text=True, timeout=10 * WAIT_TIMEOUT_S
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    run_module("tests.sim.system.damaged_disks", scenario)

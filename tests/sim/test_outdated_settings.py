@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
-from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.sim.commands import run_module
+
+pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("scenario", ["restart", "lagging", "time-slices"])
 def test_a_deleted_policy_drops_nothing(scenario: str) -> None:
-    command = [sys.executable, "-m", "tests.sim.system.outdated_settings", scenario]
-    result = subprocess.run(
-        command, cwd=PROJECT_ROOT, capture_output=True, text=True, timeout=10 * WAIT_TIMEOUT_S
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    run_module("tests.sim.system.outdated_settings", scenario)

@@ -1,4 +1,4 @@
-"""Run 100 Raft simulation seeds. ``make soak`` runs thousands; ``python -m tests.sim.run`` runs any seed."""
+"""Run 100 Raft simulation seeds. ``python -m tests.sim.run`` runs any seed."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.sim.world import World
 SEEDS_PER_CHUNK = 25
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("chunk", range(4))
 def test_raft_invariants_hold_and_most_proposals_are_confirmed(chunk: int) -> None:
     confirmed = proposed = 0

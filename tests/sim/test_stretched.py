@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 
 import pytest
 
-from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.sim.commands import run_module
 from tests.sim.system.stretched import WINDOW
-from tests.timeouts import WAIT_TIMEOUT_S
+
+pytestmark = pytest.mark.integration
 
 MAX_PROCESSING_MS = 10
 """The virtual time that a confirm may take in addition to its round trips and their jitter."""
@@ -19,19 +18,15 @@ MAX_PROCESSING_MS = 10
 @pytest.mark.parametrize(
     ("round_trip_ms", "nodes"),
     [
-        (10, 3),
-        (50, 5),
         (100, 3),
-        *(pytest.param(*case, marks=pytest.mark.extended) for case in [(10, 5), (50, 3), (100, 5)]),
+        *(
+            pytest.param(*case, marks=pytest.mark.extended)
+            for case in [(10, 3), (10, 5), (50, 3), (50, 5), (100, 5)]
+        ),
     ],
 )
 def test_stretched_cluster_is_stable_and_survives_the_loss_of_a_zone(round_trip_ms: int, nodes: int) -> None:
-    command = [sys.executable, "-m", "tests.sim.system.stretched", str(round_trip_ms), f"--nodes={nodes}"]
-    result = subprocess.run(
-        command, cwd=PROJECT_ROOT, capture_output=True, text=True, timeout=10 * WAIT_TIMEOUT_S
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
-    measured = json.loads(result.stdout)
+    measured = json.loads(run_module("tests.sim.system.stretched", str(round_trip_ms), f"--nodes={nodes}"))
     # A client in another zone than the queue's leader needs a second round trip.
     for location, network_ms in (("local", round_trip_ms), ("remote", 2 * round_trip_ms)):
         max_confirm_ms = 1.05 * network_ms + MAX_PROCESSING_MS

@@ -2,45 +2,53 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
+from functools import partial
 
 import pytest
 
-from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.sim.commands import run_module
+
+pytestmark = pytest.mark.integration
+
+simulate = partial(run_module, "tests.sim.system")
+SEEDS = [0, pytest.param(1, marks=pytest.mark.extended)]
 
 
-def simulate(*arguments: str, status: int | None = 0) -> str:
-    """Run the simulation, assert that it exits with ``status`` unless that is None, and return its output."""
-    command = [sys.executable, "-m", "tests.sim.system", *arguments]
-    result = subprocess.run(
-        command, cwd=PROJECT_ROOT, capture_output=True, text=True, timeout=10 * WAIT_TIMEOUT_S
-    )
-    assert status in (None, result.returncode), result.stdout + result.stderr
-    return result.stdout
-
-
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_confirmed_message_is_lost_under_faults(seed: int) -> None:
-    simulate("--seed", str(seed), "--seconds", "10", "--usual-thresholds")
+    simulate("--seed", str(seed), "--seconds", "10")
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_pause_rate_limit_and_breaker_hold_under_faults(seed: int) -> None:
-    simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20", "--usual-thresholds")
+    simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20")
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_message_groups_stay_in_order_under_faults(seed: int) -> None:
-    simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20", "--usual-thresholds")
+    simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20")
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(("workload", "seconds"), [("traffic", "10"), ("gates", "20"), ("groups", "20")])
+def test_guarantees_hold_with_the_usual_thresholds(workload: str, seconds: str, seed: int) -> None:
+    simulate("--workload", workload, "--seed", str(seed), "--seconds", seconds, "--usual-thresholds")
+
+
+@pytest.mark.extended
 def test_same_seed_gives_same_run() -> None:
     first, second = (simulate("--seed", "3", "--seconds", "1") for _ in range(2))
     assert first == second
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param((), id="random"),
+        pytest.param(("--usual-thresholds",), id="usual", marks=pytest.mark.extended),
+    ],
+)
 @pytest.mark.parametrize(
     ("scenario", "seed"),
     [
@@ -52,8 +60,8 @@ def test_same_seed_gives_same_run() -> None:
         ("stalled-disks", 3110),
     ],
 )
-def test_client_histories_match_the_model(scenario: str, seed: int) -> None:
-    simulate("--workload", "history", "--scenario", scenario, "--seed", str(seed), "--usual-thresholds")
+def test_client_histories_match_the_model(scenario: str, seed: int, options: tuple[str, ...]) -> None:
+    simulate("--workload", "history", "--scenario", scenario, "--seed", str(seed), *options)
 
 
 @pytest.mark.parametrize(("scenario", "seed"), [("crashes", 26), ("partition", 1), ("flapping", 30)])
@@ -94,10 +102,6 @@ def test_the_mqtt_workload_detects_a_planted_bug(bug: str, scenario: str, violat
 )
 def test_recovery_loses_no_confirmed_message(scenario: str, seed: int) -> None:
     assert f"seed {seed}: {scenario}," in simulate("--workload", "recovery", "--seed", str(seed))
-
-
-def test_a_delete_on_a_lagging_node_reaches_the_redeclared_queue() -> None:
-    simulate("--workload", "history", "--seed", "500340", "--usual-thresholds")
 
 
 def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:

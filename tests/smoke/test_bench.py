@@ -15,6 +15,8 @@ from tests.bench.load import MeasurementError
 from tests.bench.results import COMPILED, INTERPRETED
 from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
 
+pytestmark = pytest.mark.integration
+
 
 def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
     options = "--only latency connections --max-point 1 --runs 1 --seconds 0.3 --no-rabbitmq"

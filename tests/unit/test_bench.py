@@ -19,6 +19,8 @@ from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publi
 from tests.bench.rawclient import frame, method
 from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, INTERPRETED, RABBITMQ, Result, Run
 
+pytestmark = pytest.mark.integration
+
 CASES = {case.key: case for case in TABLE}
 FAILED = Run(error="12 of 100 queues declared")
 Wire = tuple[Loop, socket.socket, socket.socket]

@@ -64,6 +64,7 @@ def test_help_and_version_create_no_data_directory(
     assert not (tmp_path / "home").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "variables", "expected"),
     [
@@ -87,6 +88,7 @@ def test_errors_have_advice_and_no_traceback(
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.integration
 def test_an_empty_database_is_reported(tmp_path: Path) -> None:
     (tmp_path / "console.sqlite3").touch()
     assert "Run 'mqconsole migrate'" in run_cli(tmp_path, "backup", "list").stderr

@@ -2,7 +2,11 @@
 
 import re
 
+import pytest
+
 from mqconsole.paths import SOURCE_ROOT
+
+pytestmark = pytest.mark.integration
 
 
 def test_compilation_stage_has_every_module_that_it_imports() -> None:

@@ -12,6 +12,8 @@ import pytest
 from mqconsole import cli, paths
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.integration
+
 CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja"}
 STANDALONE_COMMANDS = sorted(name for name, command in cli.SUBCOMMANDS.items() if not command.uses_django)
 

@@ -1,4 +1,4 @@
-"""Tier selection and the rerun policy, tested by running pytest on small generated projects."""
+"""Tier selection, CPU time limits and the rerun policy, tested by running pytest on generated projects."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from tests import timeouts
 from tests.cluster.harness import Cluster
 from tests.timeouts import ReadinessTimeout
 
+pytestmark = pytest.mark.integration
+
 FAST_TESTS: Final = """
 import pytest
 def test_fast(): pass
 @pytest.mark.integration
 def test_moved(): pass
-@pytest.mark.parametrize("release", ["new", pytest.param("old", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("release", ["new", pytest.param("old", marks=pytest.mark.extended)])
 def test_release(release): pass
 """
 CLUSTER_TESTS: Final = """
@@ -28,8 +30,37 @@ def test_cluster(): pass
 @pytest.mark.extended
 def test_deployment(): pass
 @pytest.mark.integration
-@pytest.mark.soak
+@pytest.mark.extended
 def test_chaos(): pass
+"""
+# The limits are small, and the machine is twice as slow as the reference.
+COSTLY_TESTS: Final = """
+import subprocess, sys, time
+import pytest
+from tests import cpu_time
+
+cpu_time.MAX_CPU_S.update(fast=0.05, integration=0.3)
+cpu_time.measure_slowdown = lambda: 2.0
+SPIN = "import time\\nend = time.process_time() + {}\\nwhile time.process_time() < end: pass\\n"
+
+@pytest.fixture
+def costly(): exec(SPIN.format(0.15))
+
+@pytest.fixture
+def server():
+    script = "input()\\n" + SPIN.format(0.15) + "print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=-1, stdout=-1, bufsize=0) as process:
+        yield process
+        process.kill()
+
+def test_within_the_calibrated_limit(): exec(SPIN.format(0.06))
+def test_waits(): time.sleep(0.2)
+def test_costly_fixture(costly): pass
+def test_own_time(): exec(SPIN.format(0.15))
+def test_exited_child(): subprocess.run([sys.executable, "-c", SPIN.format(0.7)])
+def test_running_child(server):
+    server.stdin.write(b"\\n")
+    server.stdout.readline()
 """
 # Each test fails on its first attempt only, so it passes if and only if it is rerun.
 FLAKY_TESTS: Final = """
@@ -88,7 +119,7 @@ def test_real_timeout_then_teardown_assertion(teardown_raises): once(12, Readine
 
 
 class Project:
-    """A generated project that uses both plugins."""
+    """A generated project that uses the plugins."""
 
     def __init__(self, pytester: pytest.Pytester) -> None:
         self._pytester = pytester
@@ -98,7 +129,7 @@ class Project:
         self._pytester.makepyfile(**{f"tests/{path}": source})
 
     def run(self, *arguments: str) -> pytest.RunResult:
-        plugins = ("pytest_rerunfailures", "xdist.plugin", "tests.tiers", "tests.reruns")
+        plugins = ("pytest_rerunfailures", "xdist.plugin", "tests.tiers", "tests.cpu_time", "tests.reruns")
         # -P keeps the generated "tests" folder from shadowing the real package.
         pytest_command = (sys.executable, "-P", "-m", "pytest", *(f"-p{plugin}" for plugin in plugins))
         return self._pytester.run(*pytest_command, *arguments)
@@ -121,8 +152,11 @@ def names(result: pytest.RunResult, label: str) -> set[str]:
     [
         ((), {"test_fast", "test_release[new]"}),
         (("--tier", "integration"), {"test_moved", "test_cluster"}),
-        (("--tier", "extended"), {"test_deployment"}),
-        (("--tier", "soak"), {"test_release[old]", "test_chaos"}),
+        (("--tier", "extended"), {"test_deployment", "test_release[old]", "test_chaos"}),
+        (
+            ("--tier=fast", "--tier=integration"),
+            {"test_fast", "test_release[new]", "test_moved", "test_cluster"},
+        ),
         (("tests/cluster/test_b.py::test_chaos",), {"test_chaos"}),
     ],
 )
@@ -143,6 +177,31 @@ def test_a_test_outside_the_known_folders_is_an_error(project: Project, path: st
     result.stdout.fnmatch_lines(["*test_b.py belongs to no tier*"])
 
 
+def test_modules_of_later_tiers_are_not_imported(project: Project) -> None:
+    project.add("unit/test_a", FAST_TESTS)
+    project.add("unit/test_b", "import pytest, not_installed\npytestmark = pytest.mark.integration")
+    assert project.run().ret == pytest.ExitCode.OK
+    project.run("--tier", "integration").stdout.fnmatch_lines(["*No module named 'not_installed'*"])
+
+
+def test_a_test_that_is_too_costly_fails_and_names_its_tier(project: Project) -> None:
+    project.add("unit/test_a", COSTLY_TESTS)
+    result = project.run("-n", "1")
+    assert names(result, "FAILED") == {"test_own_time", "test_exited_child", "test_running_child"}
+    result.stdout.fnmatch_lines(
+        [
+            "*_ test_own_time _*",
+            "*The fast tier allows 0.1 s on this machine*@pytest.mark.integration*",
+            "*_ test_exited_child _*",
+            "*@pytest.mark.extended*",
+            "*= time by folder =*",
+            "* s CPU * s elapsed  tests/unit (6 tests)",
+            "*= slowest tests =*",
+            "*::test_exited_child",
+        ]
+    )
+
+
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_only_timeouts_are_rerun_and_they_are_named(project: Project, workers: str) -> None:
     project.add("cluster/test_a", FLAKY_TESTS)
@@ -153,9 +212,9 @@ def test_only_timeouts_are_rerun_and_they_are_named(project: Project, workers: s
     assert result.parseoutcomes()["rerun"] == len(names(result, "FLAKY")) + 1
 
 
-@pytest.mark.parametrize("tier", ["fast", "soak"])
+@pytest.mark.parametrize("tier", ["fast", "extended"])
 def test_other_tiers_never_rerun(project: Project, tier: str) -> None:
-    marker = "pytestmark = pytest.mark.soak" if tier == "soak" else ""
+    marker = "pytestmark = pytest.mark.extended" if tier == "extended" else ""
     project.add("unit/test_a", FLAKY_TESTS + marker)
     outcomes = project.run("--tier", tier).parseoutcomes()
     assert "failed" in outcomes

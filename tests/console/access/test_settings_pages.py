@@ -22,6 +22,8 @@ from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.integration
+
 SECRET = "correct horse battery"
 
 

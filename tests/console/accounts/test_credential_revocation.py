@@ -29,6 +29,8 @@ from tests.console.security.test_authentication_attacks import (
     totp_code_for_user,
 )
 
+pytestmark = pytest.mark.integration
+
 NEW_PASSWORD = "several good words"
 SETTINGS_URL = "/clusters/local/settings"
 

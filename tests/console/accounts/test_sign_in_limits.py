@@ -25,6 +25,8 @@ from tests.console.security.test_authentication_attacks import (
 )
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.integration
+
 LIMIT = 4
 ATTACKER_ADDRESS = "203.0.113.9"
 

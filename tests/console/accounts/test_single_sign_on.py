@@ -29,6 +29,8 @@ from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY
 from mqconsole.audit.models import Event
 from tests.console.accounts.identity_provider import Provider, run_provider
 
+pytestmark = pytest.mark.integration
+
 LOGIN_URL = "/login/oidc/sso/login/"
 
 

@@ -33,6 +33,8 @@ from tests.console.alert_factories import (
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
 
+pytestmark = pytest.mark.integration
+
 ALERTS_URL = "/clusters/local/alerts/"
 
 

@@ -18,6 +18,8 @@ from tests.console.alert_factories import create_custom_rule, create_node_down_a
 from tests.console.fakes.cluster import queue
 from tests.console.series_factories import ManualCollector
 
+pytestmark = pytest.mark.integration
+
 RULES_URL = "/clusters/local/alerts/rules/"
 FORM = {
     "name": "Orders pile up", "series": "queue:ready", "cluster": "", "scope": "hel*", "excluded": "",

@@ -25,6 +25,8 @@ from mqconsole.api.views import NodeDetail, QueueDetail
 from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 CLUSTER_URL = "/api/v1/clusters/local"
 FAILOVER = {"type": "failover", "params": {"vhost": "/", "name": "hello"}}
 

@@ -25,6 +25,8 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator
 
+pytestmark = pytest.mark.integration
+
 ARCHIVE_NAME = "archive-local-test"
 HOUR_S = 3600.0
 ARCHIVE_SETTINGS = ArchiveSettings(snapshot_interval_s=6 * HOUR_S, retention_s=7 * 24 * HOUR_S)

@@ -37,6 +37,8 @@ from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 
+pytestmark = pytest.mark.integration
+
 BACKUPS_URL = "/clusters/local/backups/"
 SETTINGS_URL = f"{BACKUPS_URL}archive/"
 RECOVER_URL = f"{BACKUPS_URL}archive/recover/"

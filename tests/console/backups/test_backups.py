@@ -169,6 +169,7 @@ def test_missing_queues_are_preselected_for_restore(
     assert checked == {"orders"}
 
 
+@pytest.mark.integration
 def test_restore_plans_validates_and_applies_renames(
     backup: Backup, content: FakeContent, operator: Client
 ) -> None:

@@ -29,6 +29,8 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import MESSAGE, FakeContent, run_to_success
 from tests.operations import run_until_finished
 
+pytestmark = pytest.mark.integration
+
 BACKUPS_URL = "/clusters/local/backups/"
 ORDERS = ("/", "orders")
 NOTICE = "Partial backup: the messages of 1 queue are missing or incomplete (orders)."

@@ -30,6 +30,8 @@ from monitoring.timeseries.subject import Subject
 from tests.console.alerts.test_evaluation import Clock
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
+pytestmark = pytest.mark.integration
+
 OVERVIEW_URL = "/clusters/local/"
 CONSUMERS_PATH = reverse("queue-consumers", args=("local", "/", "hello")).removeprefix(OVERVIEW_URL)
 UNKNOWN_FIELDS = "messages ready unacked bytes consumers publish_rate deliver_rate ack_rate redeliver_rate"

@@ -12,6 +12,8 @@ from brokers.features.clusters.views.saved_views import MAX_SAVED_VIEWS
 from brokers.models import Cluster, SavedView
 from tests.console.fakes.cluster import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 SAVED_VIEWS_URL = "/clusters/local/views/"
 QUEUES_URL = "/clusters/local/queues/"
 

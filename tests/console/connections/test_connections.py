@@ -11,6 +11,8 @@ from brokers.models import Operation
 from tests.console.fakes.clients import channel, connection, consumer
 from tests.console.fakes.cluster import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 LIST_PAGES = ("connections", "channels", "consumers")
 
 

@@ -25,6 +25,8 @@ from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.timeouts import until
 
+pytestmark = pytest.mark.integration
+
 CLUSTER: Final = "/clusters/local"
 SESSIONS, RETAINED = f"{CLUSTER}/mqtt/", f"{CLUSTER}/mqtt/retained/"
 LAMP: Final = f"{SESSIONS}sessions/~2F/lamp/"

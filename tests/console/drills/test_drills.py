@@ -26,6 +26,8 @@ from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 QUEUE_DRILL_URL = "/clusters/local/queues/~2F/hello/drill/"
 NODE_DRILL_URL = "/clusters/local/nodes/node2/drill/"
 CLUSTER_DRILL_URL = "/clusters/local/drills/new/"

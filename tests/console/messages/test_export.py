@@ -26,6 +26,8 @@ from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.console.fakes.messages import message
 
+pytestmark = pytest.mark.integration
+
 QUEUE_URL = "/clusters/local/dead-letters/~2F/orders.dead/"
 
 

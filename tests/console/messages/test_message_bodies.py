@@ -6,6 +6,7 @@ import gzip
 from collections.abc import Callable
 from html import unescape
 
+import pytest
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.test import Client
 from django.utils.html import strip_tags
@@ -14,6 +15,8 @@ from brokers.models import Cluster, MessageSchema
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.messages import message
 from tests.unit.utils.test_message_body import AVRO_SCHEMA, TEXT, as_protobuf, avro_record
+
+pytestmark = pytest.mark.integration
 
 ADD_SCHEMA_URL = "/admin/brokers/messageschema/add/"
 MESSAGES_URL = "/clusters/local/queues/~2F/orders.eu/messages/"

@@ -18,6 +18,8 @@ from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_let
 from tests.console.fakes.messages import message
 from tests.url_patterns import path_of, patterns
 
+pytestmark = pytest.mark.integration
+
 SECRET = "4711-0815"
 """Appears in message bodies, in a header and in an operation's result."""
 QUEUE_URLS = [

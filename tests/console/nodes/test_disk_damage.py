@@ -18,6 +18,8 @@ from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.nodes import DAMAGE
 from tests.console.nodes.test_operations import plan, run_operation
 
+pytestmark = pytest.mark.integration
+
 ORDERS = {"vhost": "/", "name": "orders"}
 QUEUE_URL = reverse("queue", args=("local", "/", "orders"))
 

@@ -24,6 +24,8 @@ from tests.console.notification_factories import (
 )
 from tests.notification_receivers import Webhook
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def admin(row: Cluster, login_as: Callable[[str], Client], settings: Any) -> Client:

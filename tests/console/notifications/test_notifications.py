@@ -37,7 +37,7 @@ from tests.notification_receivers import Mailbox, Webhook
 
 State = Notification.State
 
-pytestmark = pytest.mark.usefixtures("row")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("row")]
 
 
 @pytest.fixture(autouse=True)

@@ -21,6 +21,8 @@ from mqconsole.accounts.models import User
 from mqconsole.audit import chain
 from mqconsole.audit.models import Event
 
+pytestmark = pytest.mark.integration
+
 OPERATIONS_URL = "/clusters/local/operations/"
 AUDIT_URL = "/clusters/local/audit/"
 

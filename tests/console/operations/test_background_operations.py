@@ -24,6 +24,8 @@ from brokers.models import Operation
 from brokers.utils import leases
 from tests.timeouts import until
 
+pytestmark = pytest.mark.integration
+
 
 class CountingParameters(Parameters):
     to: int

@@ -16,6 +16,8 @@ from mqconsole import cli
 from mqconsole.audit.models import Event
 from tests.console.fakes.cluster import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 CREATE_USER = ("operate", "set-broker-user", "--user=app", "--new")
 
 

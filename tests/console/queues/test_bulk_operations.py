@@ -18,6 +18,8 @@ from brokers.framework.operations.bulk import Action, BackgroundBulkOperation, Q
 from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 PURGE_URL = reverse("queues-purge", args=("local",))
 
 

@@ -95,6 +95,7 @@ def many_queues(count: int) -> list[Queue]:
     ]
 
 
+@pytest.mark.integration
 def test_ten_thousand_queues_render_quickly(
     viewer: Client, fake: FakeCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

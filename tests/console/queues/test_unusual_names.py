@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from datetime import timedelta
 
+import pytest
 from django.db import connection
 from django.test import Client
 from django.urls import resolve, reverse
@@ -22,6 +23,8 @@ from monitoring.models import Alert, AlertChange, Channel, Notification, Route, 
 from monitoring.timeseries.collector import events
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.series_factories import ManualCollector
+
+pytestmark = pytest.mark.integration
 
 NUL_NAME = "a\0b"
 MODELS = (Alert, AlertChange, BackupQueue, Event, Notification, Operation, Series)

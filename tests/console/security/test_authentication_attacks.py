@@ -39,6 +39,8 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.integration
+
 PASSWORD = "a long password"
 DISCARD_URL = "/clusters/local/dead-letters/~2F/orders.dead/discard/"
 FORM = {"typed": KEY[1], "until": "10", "reason": "old"}

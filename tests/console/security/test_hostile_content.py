@@ -19,6 +19,8 @@ from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 
+pytestmark = pytest.mark.integration
+
 HOSTILE_STRINGS: Final = [
     "<script>window.hurt=1</script>",
     '"><img src=x onerror="hurt=1">',

@@ -27,6 +27,8 @@ from tests.console.fakes.cluster import FakeCluster
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.url_patterns import path_of, patterns, permissions_of
 
+pytestmark = pytest.mark.integration
+
 ROLES: Final = ("", "observer", "viewer", "operator", "admin")
 METHODS: Final = ("get", "post", "put", "patch", "delete")
 

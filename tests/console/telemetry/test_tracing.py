@@ -30,6 +30,8 @@ from mqconsole.celery import app
 from mqconsole.telemetry import tracing
 from tests.console.fakes.cluster import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 PLAN_TOKEN_FORM = {"fingerprint": plan_fingerprint(Plan(basis={"leader": "node1", "term": 3}))}
 ROUTE = "POST /clusters/<slug:cluster>/queues/<name:vhost>/<name:name>/failover/"
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"

@@ -24,6 +24,8 @@ from tests.console.alert_factories import create_lagging_alert, create_node_down
 from tests.console.fakes.cluster import queue
 from tests.console.series_factories import ManualCollector
 
+pytestmark = pytest.mark.integration
+
 REPORT: Final = "/clusters/local/events/report/"
 MARKDOWN: Final = MarkdownIt("commonmark").enable(["table", "strikethrough"])
 HOSTILE: Final = r"a\|b <img src=x> ![i](//e.example) `c` **d** _e_ ~~f~~ &amp; #"

@@ -23,6 +23,8 @@ from monitoring.timeseries.tiers import TIERS
 from tests.console.fakes.cluster import node, queue
 from tests.console.series_factories import NODES, ManualCollector
 
+pytestmark = pytest.mark.integration
+
 HOUR_S = 3600
 DAY_S = 86_400
 START = int(time.time()) // DAY_S * DAY_S - 2 * DAY_S

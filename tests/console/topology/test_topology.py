@@ -20,6 +20,8 @@ from brokers.adapters.listing import Listing
 from brokers.models import Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def shop(fake: FakeCluster) -> FakeCluster:

@@ -13,6 +13,8 @@ from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.topology import Policy
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 CLUSTER_URL = "/clusters/local/"
 
 

@@ -15,6 +15,8 @@ from brokers.models import Cluster
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.models import ApiToken, User
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def admin(row: Cluster, create_user: Callable[[str], User]) -> tuple[User, Client]:

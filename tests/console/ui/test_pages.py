@@ -14,6 +14,8 @@ from brokers.adapters.types import LeaderChange, Node, Replica
 from brokers.models import Cluster, Event, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 
+pytestmark = pytest.mark.integration
+
 XSS_PAYLOAD = "<script>alert(1)</script>\"'><img src=x onerror=alert(2)>"
 UNUSUAL_NAMES = [
     XSS_PAYLOAD,

@@ -24,6 +24,8 @@ from brokers.utils.translatable import gettext as _
 from mqconsole.audit import chain
 from tests.console.fakes.cluster import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 ENGLISH = "node2 is now the leader (previously node1). The queue was unavailable for 12 ms."
 CHINESE = "现在由 node2 领导"
 

@@ -173,6 +173,7 @@ class ThreadRecordingCluster(FakeCluster):
         super()._check_available()
 
 
+@pytest.mark.integration
 def test_live_pages_never_query_the_cluster_while_rendering(
     row: Cluster, create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -500,6 +501,7 @@ def test_the_pages_of_one_user_do_not_delay_other_users(
     assert [renderers.index(renderer) for renderer in rendered] == [0, 3, 1, 3, 2, 3]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_hosts")
 @pytest.mark.django_db(transaction=True)
 def test_a_user_gets_only_a_share_of_the_sockets(

@@ -20,6 +20,8 @@ from tests.console.alert_factories import create_node_down_alert
 from tests.console.fakes.cluster import node, queue
 from tests.url_patterns import path_of, patterns
 
+pytestmark = pytest.mark.integration
+
 PAGES = (
     "",
     "nodes/",

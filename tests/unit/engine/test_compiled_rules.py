@@ -10,6 +10,8 @@ from mypyc.primitives import bytes_ops, registry
 from compile_engine import COMPILED_MODULES, ENGINE, SOURCE_ROOT
 from tests.compiled_rules import find_problems
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_engine_follows_the_rules() -> None:
     sources = {

@@ -15,6 +15,8 @@ from brokers.embedded.supervisor.fork_server import ForkServer
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor
 from tests.unit.supervisor.test_supervisor import is_alive, script, wait_until
 
+pytestmark = pytest.mark.integration
+
 SERVER_SCRIPT = """
 import sys
 from brokers.embedded.supervisor.fork_server import serve

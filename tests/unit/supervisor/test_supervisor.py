@@ -79,6 +79,7 @@ def test_crashed_program_is_restarted(tmp_path: Path) -> None:
     assert output[1].startswith("node1 restarted (pid ")
 
 
+@pytest.mark.integration
 def test_restart_backoff_grows_up_to_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child_module, "INITIAL_BACKOFF_S", 0.01)
     monkeypatch.setattr(child_module, "MAX_BACKOFF_S", 0.04)
@@ -91,6 +92,7 @@ def test_restart_backoff_grows_up_to_limit(tmp_path: Path, monkeypatch: pytest.M
     assert delays[:5] == ["0.01 s", "0.02 s", "0.04 s", "0.04 s", "0.04 s"]
 
 
+@pytest.mark.integration
 def test_backoff_resets_after_stable_uptime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child_module, "INITIAL_BACKOFF_S", 0.01)
     monkeypatch.setattr(child_module, "BACKOFF_RESET_S", 0.0)

@@ -11,6 +11,7 @@ from mqconsole import translations
 PLACEHOLDER = re.compile(r"%\(\w+\)[sd]|\{\w+\}|<[^>]+>")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("language", translations.LANGUAGES)
 def test_no_translations_are_missing(language: str) -> None:
     assert translations.untranslated_messages(language) == []

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, frame, method_fr
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from tests.unit.engine.amqp.recording import Client, delivery, handshake, outstanding, publish
 from tests.unit.engine.amqp.strategies import methods
+
+pytestmark = pytest.mark.integration
 
 # This session exercises both scanner paths: the fast path and the frame-by-frame path.
 

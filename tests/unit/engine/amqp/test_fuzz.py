@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from brokers.embedded.engine.core.amqp.properties import encode_header
 from tests.unit.engine.amqp.recording import Client, delivery, open_client, publish, split_frames
 from tests.unit.engine.amqp.strategies import methods, properties
+
+pytestmark = pytest.mark.integration
 
 ENGINE_FILES_GLOB = f"{Path(engine.__file__).parent}/*"
 """Only allocations in these files count, because other threads in the test process also allocate."""

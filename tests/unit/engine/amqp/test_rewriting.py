@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from tests.unit.engine.amqp.strategies import properties
+
+pytestmark = pytest.mark.integration
 
 
 def test_annotate_replaces_reply_to_and_sets_and_removes_headers() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
 from tests.unit.engine.metadata.support import HASH, Cluster
+
+pytestmark = pytest.mark.integration
 
 QUEUE = QueueInfo("/", "q", True, False, None, {"x-max-length": 1}, 0)
 EXCHANGE = Exchange("/", "e", "x-delayed-message", arguments={"x-delayed-type": "headers"})

@@ -24,6 +24,8 @@ from brokers.embedded.engine.core.routing.tracing import trace
 from tests.unit.engine import value_strategies
 from tests.unit.engine.metadata.support import Client, Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def assert_snapshot_round_trip(cluster: Cluster) -> None:
     replica = Metadata()

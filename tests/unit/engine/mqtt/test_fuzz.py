@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -28,6 +29,8 @@ from tests.unit.engine import value_strategies
 from tests.unit.engine.amqp import strategies as amqp
 from tests.unit.engine.amqp.recording import protocol_error
 from tests.unit.engine.mqtt.node import QUEUE, Node
+
+pytestmark = pytest.mark.integration
 
 
 def join(*parts: bytes | st.SearchStrategy[bytes]) -> st.SearchStrategy[bytes]:

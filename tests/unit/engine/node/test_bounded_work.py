@@ -410,6 +410,7 @@ def test_deleted_queues_leave_the_view_whichever_update_sees_them_first(run: Run
     run(scenario)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("route", ["static", "cc", "headers"])
 def test_a_publish_over_the_budget_closes_only_its_channel(
@@ -439,6 +440,7 @@ def test_a_publish_over_the_budget_closes_only_its_channel(
     run(scenario)
 
 
+@pytest.mark.integration
 def test_the_control_api_enforces_the_limits(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await broker.connect()
@@ -473,6 +475,7 @@ def test_the_control_api_enforces_the_limits(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("holder", ["source", "delayed"])
 def test_a_stored_message_over_the_budget_is_kept_until_it_can_be_routed(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, holder: str
@@ -511,6 +514,7 @@ def test_queues_with_messages_over_the_budget_share_one_retry_schedule() -> None
     assert backoff.reserve(10 * pause) == 11 * pause
 
 
+@pytest.mark.integration
 def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:

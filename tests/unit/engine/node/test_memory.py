@@ -65,6 +65,7 @@ def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -
     assert used_bytes <= catalog.tail_bytes <= 2 * used_bytes
 
 
+@pytest.mark.integration
 def test_caches_alone_never_raise_the_alarm(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
         node, client = broker.node, await broker.connect()

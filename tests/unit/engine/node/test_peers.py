@@ -68,6 +68,7 @@ async def start_pair(folder: Path) -> tuple[LinkEnd, LinkEnd]:
     return first, second
 
 
+@pytest.mark.integration
 def test_slow_peer_causes_backpressure_without_losing_the_link(tmp_path: Path) -> None:
     async def run() -> None:
         first, second = await start_pair(tmp_path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from tests.unit.engine.queue.ready import purge
 from tests.unit.engine.queue.ready import ready as ready_of
 from tests.unit.engine.queue.test_priorities import open_state, priorities, publish
+
+pytestmark = pytest.mark.integration
 
 CONSUMERS = 3
 STEPS = (

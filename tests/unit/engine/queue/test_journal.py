@@ -35,6 +35,7 @@ SAMPLE_JOURNAL = Journal(
 )
 
 
+@pytest.mark.integration
 @given(JOURNALS)
 def test_journal_round_trip(journal: Journal) -> None:
     payload = encode_journal(journal)

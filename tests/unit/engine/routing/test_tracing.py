@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -99,6 +100,7 @@ _names = st.sampled_from(["a", "b", "c"])
 _keys = st.sampled_from(["k", "k.l", "*.l", "#", ""])
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(
     types=st.lists(st.sampled_from(["direct", "fanout", "topic", "headers"]), min_size=3, max_size=3),

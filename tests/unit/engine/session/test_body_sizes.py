@@ -17,6 +17,7 @@ from tests.unit.engine.session.test_expiry_and_limits import DLX, NODE, Queue
 from tests.unit.engine.session.test_quorum_queues import RETRY
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(
     "arguments",

@@ -26,6 +26,8 @@ from tests.unit.engine import value_strategies
 from tests.unit.engine.session.test_expiry_and_limits import Queue
 from tests.unit.engine.session.test_session import FakeConsumer, World
 
+pytestmark = pytest.mark.integration
+
 ROUTE = b"\x00\x01q"
 
 

@@ -6,6 +6,8 @@ import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.peer_stream import Content, Inbox, Outbox
 from brokers.embedded.engine.core.queue.entries import EntryMessages, split_view
@@ -18,6 +20,8 @@ from brokers.embedded.engine.core.session.codec import decode, encode
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
+
+pytestmark = pytest.mark.integration
 
 MEGABYTE = 1 << 20
 BODY = bytes(64 * MEGABYTE)

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from typing import cast
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -14,6 +15,8 @@ from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from tests.unit.engine.session.test_session import GROUP, Confirms, FakeConsumer, World
+
+pytestmark = pytest.mark.integration
 
 NODES = (1, 2, 3)
 

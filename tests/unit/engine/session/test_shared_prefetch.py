@@ -206,6 +206,7 @@ def test_no_ack_consumer_resumes_when_the_channel_is_below_its_limit() -> None:
     assert worker.received_from("b") == list(range(50))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(30))
 def test_random_workload_delivers_every_message_within_prefetch_limits(seed: int) -> None:
     random = Random(seed)

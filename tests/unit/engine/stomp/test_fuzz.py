@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from brokers.embedded.engine.core.stomp.frames import encode_frame
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.amqp.strategies import properties
 from tests.unit.engine.stomp.client import Client, frame, parse
+
+pytestmark = pytest.mark.integration
 
 _ODD_VALUES = ["", "-1", "9" * 30, "x" * 300, "\udcff", "true"]
 _HEADERS = {

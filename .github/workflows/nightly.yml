@@ -1,0 +1,41 @@
+# Checked with actionlint, but not yet run on GitHub. See docs/releasing.md.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  release-check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    # The tests need Debian 12's packages, and root for network namespaces and Podman.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size=1g
+      # Podman cannot keep its layers on the container's overlay file system.
+      volumes: [/tmp]
+    env:
+      XDG_CACHE_HOME: /tmp/cache
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: git config --system --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make release-check ARGS="--seed-minutes 10"
+      - name: Show the report
+        if: ${{ always() }}
+        run: cat reports/release-check/report.md >>"$GITHUB_STEP_SUMMARY"
+      - if: ${{ always() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: release-check
+          path: reports/release-check/
