@@ -169,3 +169,4 @@ lock: $(VENV)/.dev-installed
 	$(LOCK) --output-file requirements/image.lock --constraints requirements/dev.lock --all-extras pyproject.toml
 	$(LOCK) --output-file requirements/build.lock --constraints requirements/dev.lock requirements/build.in
 	$(LOCK) --output-file requirements/compile.lock --constraints requirements/dev.lock requirements/compile.in
+	$(LOCK) --output-file requirements/client-suites.lock requirements/client-suites.in
