@@ -19,6 +19,7 @@ EXTENDED: Final = "extended"
 TIERS: Final = (FAST, INTEGRATION, EXTENDED)
 
 FOLDER_TIERS: Final = {
+    "client_suites": EXTENDED,
     "containers": INTEGRATION,
     "packaging": INTEGRATION,
     "peers": INTEGRATION,

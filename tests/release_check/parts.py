@@ -24,7 +24,12 @@ EVERYTHING: Final = ("*",)
 
 PYTEST: Final = "python -m pytest"
 IMAGE_PART: Final = "image"
-UNAVAILABLE_CHECKS: Final[dict[str, str]] = {}
+UNAVAILABLE_CHECKS: Final = {
+    "pika's acceptance tests": "no package contains them (see tests/client_suites/README.md)",
+    "the current Java client's tests": "Debian has only those of release 5.0.0, which run instead",
+    "Paho's MQTT and RabbitMQ's STOMP suites": "they need a checkout of their repositories",
+    "some tests of aio-pika and the Java client": "tests/client_suites/ gives the reason for each",
+}
 """The checks that no part runs, with the reason. Every report lists them."""
 
 
@@ -68,7 +73,7 @@ FOLDERS: Final = (
     Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=3, needs=IMAGE_PART),
-    Folder("client-suites", ("client_suites/*",), ("brokers/embedded/*", *ENGINE), shards=2),
+    Folder("client-suites", ("client_suites/*",), ("brokers/embedded/*", *ENGINE), shards=3),
     Folder("simulations", ("sim/*",), (*SIMULATOR, "brokers/*"), shards=2),
     Folder("console", ("console/*",), EVERYTHING),
     Folder("unit", ("*",), EVERYTHING),
