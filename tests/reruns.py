@@ -53,7 +53,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("flaky"):
             raise pytest.UsageError(f"{item.nodeid}: the flaky marker bypasses the rerun policy; remove it")
-        if config.getoption("tier") and tier_of(item) == INTEGRATION:
+        if tier_of(item) == INTEGRATION and INTEGRATION in (config.getoption("tier") or ()):
             item.add_marker(pytest.mark.flaky(reruns=1, condition=partial(_has_only_timed_out, item)))
 
 
