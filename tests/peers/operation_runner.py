@@ -71,7 +71,7 @@ class Trial:
             raise RequestRejected(plan.refusal)
         self.operation = runner.start(operation_type, self.row, plan, created_by=None)
         run_operation(self.operation)
-        assert self.operation.state == Operation.State.DONE, self.operation.error
+        assert self.operation.state == Operation.State.DONE, (self.operation.error, self.operation.result)
         self.completed_kinds.add(name)
         return dict(self.operation.result)
 
