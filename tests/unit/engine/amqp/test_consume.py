@@ -482,8 +482,10 @@ def test_no_ack_consumers_are_blocked_while_global_prefetch_is_exhausted() -> No
     assert client.broker.settled() == [("free", 1, UNSENT), ("free", 2, UNSENT)]
     client.broker.queue("q").ack_limits()
     client.receive(method_frame(1, m.BasicAck(1)))
-    free.deliver([delivery(1), delivery(2)])
-    assert delivered(client) == [("free", 2), ("free", 3)]
+    free.deliver([delivery(1)])
+    client.broker.queue("q").ack_limits()
+    free.deliver([delivery(2), delivery(3)])
+    assert delivered(client) == [("free", 2), ("free", 3), ("free", 4)]
 
 
 def test_non_destructive_reader_does_not_share_global_prefetch() -> None:

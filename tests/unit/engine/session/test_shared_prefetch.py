@@ -170,6 +170,36 @@ def test_queue_with_a_slow_leader_gets_a_fair_share(limit: int) -> None:
     assert cluster.delivery_count < 400
 
 
+@pytest.mark.parametrize("other_queue", ["a", "b"])
+def test_consumers_take_turns_when_the_client_acks_slowly(other_queue: str) -> None:
+    cluster = Cluster("a", "b")
+    worker = Worker(cluster, 1, 1, "a")
+    worker.send(m.BasicConsume(other_queue, "other"))
+    cluster.settle()
+    cluster.publish("a", 10)
+    cluster.publish("b", 10)
+    cluster.settle()
+    for _ in range(9):
+        worker.ack()
+        cluster.settle()
+    assert (len(worker.received_from("a")), len(worker.received_from("other"))) == (5, 5)
+    assert worker.max_unacked == 1
+
+
+def test_consumer_returns_to_its_prefetch_limit_when_the_other_queue_is_empty() -> None:
+    cluster = Cluster("a", "b")
+    worker = Worker(cluster, 1, 1, "a", "b")
+    cluster.publish("a")
+    cluster.settle()
+    cluster.publish("b", 10)
+    cluster.settle()
+    for _ in range(2):
+        worker.ack()
+        cluster.settle()
+    assert worker.received_from("b") == [0, 1]
+    assert [consumer.granted_credit for consumer in worker.client.broker.consumers] == [None, None]
+
+
 def test_queue_without_a_leader_does_not_block_other_queues() -> None:
     cluster = Cluster("lost", "led")
     worker = Worker(cluster, 3, 2, "lost", "led")
@@ -204,6 +234,19 @@ def test_no_ack_consumer_resumes_when_the_channel_is_below_its_limit() -> None:
     worker.ack()
     cluster.settle()
     assert worker.received_from("b") == list(range(50))
+
+
+def test_no_ack_consumer_is_not_starved_by_a_consumer_with_a_backlog() -> None:
+    cluster = Cluster("a", "b")
+    worker = Worker(cluster, 1, 1, "a", "b", no_ack="b")
+    cluster.publish("a", 10)
+    cluster.settle()
+    cluster.publish("b", 3)
+    cluster.settle()
+    for _ in range(6):
+        worker.ack()
+        cluster.settle()
+    assert worker.received_from("b") == [0, 1, 2]
 
 
 @pytest.mark.integration

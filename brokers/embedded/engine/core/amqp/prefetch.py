@@ -30,8 +30,12 @@ class SharedPrefetch:
         """The maximum total of unacked messages, or 0 for no limit."""
         self.unsettled = 0
         """The current total of unacked messages."""
-        self.waiting: dict[Consumer, None] = {}
-        """Consumers without credit that wait for capacity, in round-robin order."""
+        self.waiting: dict[Consumer, bool] = {}
+        """Consumers without credit that wait for capacity, in round-robin order.
+
+        The value is True for a starved consumer: its last delivery was returned while only other consumers had
+        unacked messages.
+        """
         self._pending_grants: dict[Consumer, object] = {}
         """Consumers whose last credit grant the queue has not yet acknowledged.
 
@@ -59,7 +63,7 @@ class SharedPrefetch:
             consumer.send(batch[:count])
         if count < len(batch):
             if consumer.granted_credit != 0:
-                self._grant(consumer, 0)
+                self._grant(consumer, 0, is_starved=self.unsettled > 0 and not consumer.unsettled)
             consumer.return_unsent([delivery[0] for delivery in batch[count:]])
 
     def _capacity_for(self, consumer: Consumer) -> int:
@@ -93,30 +97,37 @@ class SharedPrefetch:
             )
             if capacity <= 0 or consumer is None:
                 return
-            del self.waiting[consumer]
+            is_starved = self.waiting.pop(consumer)
             demand = min(consumer.prefetch, fair_share) - consumer.unsettled
-            if not self.limit or consumer.no_ack or demand <= 0 or (demand <= capacity and not others):
+            # Only a grant reserves capacity. Without one, a starved consumer could lose every freed slot to the
+            # consumer that acked, whose queue gets its credit first.
+            needs_grant = is_starved or (not consumer.no_ack and (demand > capacity or others > 0))
+            if not self.limit or demand <= 0 or not needs_grant:
                 self._release(consumer)  # the shared limit no longer constrains it
             else:
                 self._grant(consumer, min(demand, capacity))
 
-    def _grant(self, consumer: Consumer, count: int) -> None:
+    def _grant(self, consumer: Consumer, count: int, is_starved: bool = False) -> None:
         """Allow the consumer's queue to send at most ``count`` more messages, regardless of acks."""
         consumer.granted_credit = count
         grant_token = self._pending_grants[consumer] = object()
         on_applied = partial(
-            consumer.channel.connection.call_isolated, self._on_grant_applied, consumer, grant_token
+            consumer.channel.connection.call_isolated,
+            self._on_grant_applied,
+            consumer,
+            grant_token,
+            is_starved,
         )
         consumer.queue.limit(consumer, on_applied)
 
-    def _on_grant_applied(self, consumer: Consumer, grant_token: object) -> None:
+    def _on_grant_applied(self, consumer: Consumer, grant_token: object, is_starved: bool) -> None:
         if self._pending_grants.get(consumer) is not grant_token:
             return
         del self._pending_grants[consumer]
         if consumer.granted_credit:
             self._release(consumer)  # unused credit means that its queue has no more messages
         else:
-            self.waiting[consumer] = None
+            self.waiting[consumer] = is_starved
         self.refill()
 
     def _release(self, consumer: Consumer) -> None:
