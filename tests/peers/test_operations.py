@@ -253,9 +253,10 @@ def _(trial: Trial) -> None:
 @example("move-queue")
 def _(trial: Trial) -> None:
     trial.fill()
-    trial.run(
-        vhost=VHOST, name=trial.kind, to_cluster=trial.other.slug, to_vhost="/", accept_risks=["alteration"]
-    )
+    # The quorum queues of RabbitMQ 3.10 have no priorities, and their messages cannot be inspected.
+    version = until(lambda: trial.adapter.snapshot().nodes[0].version, "the node reports its version")
+    risks = ["alteration", "reordering"] if version.startswith(OLDEST.series) else ["alteration"]
+    trial.run(vhost=VHOST, name=trial.kind, to_cluster=trial.other.slug, to_vhost="/", accept_risks=risks)
     there = trial.other.adapter()
     until(lambda: there.queue("/", trial.kind).ready == COUNT, "the messages have moved")
     there.topology().delete_queue(("/", trial.kind))

@@ -15,6 +15,7 @@ from brokers.embedded.engine.control.definitions import (
     Item,
     Row,
     items_of,
+    without_nulls,
 )
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
 from brokers.utils.translatable import gettext as _
@@ -122,6 +123,14 @@ def _rejection(item: Item, exchange_types: Container[str], plugins: Container[st
 def _unknown_policy_keys(release: tuple[int, ...]) -> frozenset[str]:
     unknown = EMBEDDED_ONLY_KEYS | (MIRRORING_KEYS if release >= MIRRORING_REMOVED_SINCE else frozenset())
     return unknown if release >= DELAYED_RETRY_SINCE else unknown | DELAYED_RETRY_KEYS
+
+
+def with_omitted_fields(item: Item) -> Item:
+    """Add the omitted fields of a queue, exchange or binding. RabbitMQ 3.10 has no defaults for them, and fails."""
+    if item.section not in ("queues", "exchanges", "bindings"):
+        return item
+    flags = {} if item.section == "bindings" else {"auto_delete": False}
+    return Item(item.section, {**flags, **item.declaration.defaults, **without_nulls(item.row)})
 
 
 def with_default_type(row: Row, queue_type: str) -> Row:

@@ -15,7 +15,13 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.compat.definitions import PLUGINS, for_rabbitmq, omissions, with_default_type
+from brokers.adapters.compat.definitions import (
+    PLUGINS,
+    for_rabbitmq,
+    omissions,
+    with_default_type,
+    with_omitted_fields,
+)
 from brokers.adapters.compat.releases import parse_release
 from brokers.adapters.definition_items import Item, Omission, Row, definitions_of
 from brokers.adapters.entries import BlockReader, MessageBlock
@@ -129,7 +135,9 @@ class RabbitMQContent(Content):
     def import_definitions(self, definitions: Definitions) -> list[Omission]:
         items = items_of(self.adapt_definitions(definitions), *IMPORT_ORDER)
         present = set(items_of(self.definitions()[1]))
-        absent = definitions_of((item for item in items if item not in present), IMPORT_ORDER)
+        absent = definitions_of(
+            (with_omitted_fields(item) for item in items if item not in present), IMPORT_ORDER
+        )
         # A shovel declares the queues that it does not find, as classic queues, so it has to start last.
         limits = [row for row in absent["parameters"] if row["component"] in (OPERATOR_POLICY, VHOST_LIMITS)]
         links = [row for row in absent["parameters"] if row not in limits]

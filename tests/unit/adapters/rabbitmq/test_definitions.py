@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from brokers.adapters.compat.definitions import for_rabbitmq
+from brokers.adapters.compat.definitions import for_rabbitmq, with_omitted_fields
+from brokers.embedded.engine.control.definitions import Item
 
 
 def test_undefined_queue_type_is_normalized() -> None:
@@ -12,3 +13,18 @@ def test_undefined_queue_type_is_normalized() -> None:
     converted = for_rabbitmq({"vhosts": [unchanged, old], "queues": [queue]})
     assert converted["vhosts"] == [unchanged, {"name": "old", "metadata": {"tags": []}}]
     assert converted["queues"][0]["arguments"] == {"x-queue-type": "classic"}
+
+
+def test_omitted_fields_get_their_defaults() -> None:
+    def complete(section: str, **row: object) -> object:
+        return with_omitted_fields(Item(section, row)).row
+
+    defaults = {"durable": True, "auto_delete": False, "arguments": {}}
+    assert complete("queues", auto_delete=None) == defaults
+    assert complete("exchanges", type="topic", durable=False) == {
+        **defaults,
+        "type": "topic",
+        "durable": False,
+    }
+    assert complete("bindings") == {"routing_key": "", "arguments": {}}
+    assert complete("users") == {}
