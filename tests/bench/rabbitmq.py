@@ -66,7 +66,7 @@ REFERENCE: Final = Release(
 )
 """The release that the integration tier and the benchmarks use."""
 OLDEST: Final = Release("3.10", Path("/usr/lib/rabbitmq"), "apt-get install rabbitmq-server on Debian 12")
-"""The oldest supported release, which the soak tier uses."""
+"""The oldest supported release, which the extended tier uses."""
 
 
 class RabbitCluster:

@@ -1,4 +1,4 @@
-"""Short chaos runs. ``make soak`` runs longer ones."""
+"""Short chaos runs. ``make release-check`` runs longer ones."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Background operations on messages, and drills, while console services or a node are killed.
 
 All tests share one supervised stack with continuous background traffic. Operations are started through the
-web forms, and every message is accounted for. The soak tier has the further combinations of operation and victim.
+web forms, and every message is accounted for. The extended tier has more combinations of operation and victim.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ def _extend_timeouts() -> Iterator[None]:
     ids=lambda release: release.series,
 )
 def release(request: pytest.FixtureRequest) -> Release:
-    """The RabbitMQ release under test. The oldest release belongs to the soak tier."""
+    """The RabbitMQ release under test. The oldest release belongs to the extended tier."""
     selected: Release = request.param
     return selected
 

@@ -1,6 +1,6 @@
 """Random AMQP programs have the same results on this broker and on RabbitMQ 4.2.
 
-``DIFFERENTIAL=first:count`` selects the seeds. ``make soak-differential`` sets it to fresh ones.
+``DIFFERENTIAL=first:count`` selects the seeds. ``make release-check`` sets it to fresh ones.
 """
 
 from __future__ import annotations
