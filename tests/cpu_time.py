@@ -81,20 +81,28 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     item.stash[_PHASE_START_CPU_S] = read_cpu_s()
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    """Fail a test whose body exceeds its limit.
+
+    Fixtures are not limited, because the first test that uses a shared one pays for all the others. A run of
+    selected paths is not limited either, so that it can use a profiler or more seeds.
+    """
+    yield
+    cpu_s = read_cpu_s() - item.stash[_PHASE_START_CPU_S]
+    if selected_tiers(item.config) != TIERS and (message := _check_limit(tier_of(item), cpu_s)):
+        pytest.fail(message, pytrace=False)
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Record the CPU time of the phase that has just ended, and fail a test whose body exceeds its limit."""
+    """Record the CPU time of the phase that has just ended."""
     now_s = read_cpu_s()
     # The time of a running child disappears when it is detached from this process.
     cpu_s = max(0.0, now_s - item.stash.get(_PHASE_START_CPU_S, now_s))
     item.stash[_PHASE_START_CPU_S] = now_s
     report = yield
     report.__dict__["cpu_s"] = cpu_s  # pytest-xdist sends all attributes to the controller.
-    # Fixtures are not limited, because the first test that uses a shared one pays for all the others.
-    # A run of selected paths is not limited either, so that it can use a profiler or more seeds.
-    is_limited = report.when == "call" and report.passed and selected_tiers(item.config) != TIERS
-    if is_limited and (message := _check_limit(tier_of(item), cpu_s)):
-        report.outcome, report.longrepr = "failed", message
     return report
 
 

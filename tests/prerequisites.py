@@ -7,9 +7,12 @@ import shutil
 import sys
 import warnings
 from pathlib import Path
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import pytest
+
+MISSING_PREREQUISITE: Final = "missing prerequisite: "
+"""The start of the reason for a skip that makes a release check incomplete."""
 
 
 def skip_loudly(reason: str) -> NoReturn:
@@ -17,7 +20,7 @@ def skip_loudly(reason: str) -> NoReturn:
     if os.environ.get("CI"):
         pytest.fail(reason)
     warnings.warn(reason, stacklevel=3)
-    pytest.skip(reason)
+    pytest.skip(MISSING_PREREQUISITE + reason)
 
 
 def find_program(name: str) -> str | None:

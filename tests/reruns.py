@@ -14,7 +14,7 @@ import pytest
 from tests.tiers import INTEGRATION, tier_of
 from tests.timeouts import ReadinessTimeout
 
-_HAS_REAL_FAILURE: Final = pytest.StashKey[bool]()
+_HAS_ONLY_TIMED_OUT: Final = pytest.StashKey[bool]()
 
 
 def _is_startup_timeout(error: BaseException) -> bool:
@@ -46,7 +46,8 @@ def is_rerunnable(error: BaseException) -> bool:
 
 
 def _has_only_timed_out(item: pytest.Item) -> bool:
-    return not item.stash.get(_HAS_REAL_FAILURE, False)
+    # A failure without an exception, such as a strict xfail that passes, is not a timeout.
+    return item.stash.get(_HAS_ONLY_TIMED_OUT, False)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -60,12 +61,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
     """Rule out a rerun if setup, call or teardown raised anything other than a rerunnable timeout."""
-    if (
-        call.excinfo is not None
-        and item.get_closest_marker("flaky")
-        and not is_rerunnable(call.excinfo.value)
-    ):
-        item.stash[_HAS_REAL_FAILURE] = True
+    if call.excinfo is not None and item.get_closest_marker("flaky"):
+        were_timeouts = item.stash.get(_HAS_ONLY_TIMED_OUT, True)
+        item.stash[_HAS_ONLY_TIMED_OUT] = were_timeouts and is_rerunnable(call.excinfo.value)
 
 
 @pytest.hookimpl(tryfirst=True, optionalhook=True)

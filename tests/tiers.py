@@ -33,9 +33,7 @@ FOLDER_TIERS: Final = {
 """The default tier of each folder in ``tests/``. Folders run in this order: slow files first, so that all workers
 finish at about the same time."""
 
-_MODULE_MARKER: Final = re.compile(
-    rf"^pytestmark = \[?pytest\.mark\.({INTEGRATION}|{EXTENDED})\b", re.MULTILINE
-)
+_MODULE_MARKER: Final = re.compile(r"^pytestmark = \[?(?:pytest\.mark\.(\w+))?", re.MULTILINE)
 
 
 def selected_tiers(config: pytest.Config) -> tuple[str, ...]:
@@ -82,7 +80,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """
     tiers = [FOLDER_TIERS.get(folder_of(collection_path, config), FAST)]
     if collection_path.suffix == ".py":
-        tiers += _MODULE_MARKER.findall(collection_path.read_text(encoding="utf-8"))
+        markers = _MODULE_MARKER.findall(collection_path.read_text(encoding="utf-8"))
+        tiers += [marker for marker in markers[-1:] if marker in TIERS]
     return True if max(map(TIERS.index, tiers)) > max(map(TIERS.index, selected_tiers(config))) else None
 
 

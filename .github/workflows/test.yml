@@ -29,6 +29,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # A test reads the history of the regression seeds.
+          fetch-depth: 0
       - run: git config --system --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -18,8 +18,8 @@ def test_amqplib_suite_passes(tmp_path: Path, record_property: runner.RecordProp
     report = tmp_path / "junit.xml"
     reporters = ["--test-reporter=spec", "--test-reporter-destination=stdout"]
     reporters += ["--test-reporter=junit", f"--test-reporter-destination={report}"]
-    # The suite's own timeout is one second, which Node.js 20 applies to a whole file.
-    command = ["node", "--test", "--test-timeout=120000", *reporters]
+    # "npm test" sets a timeout of one second, which Node.js 20 applies to a whole file.
+    command = ["node", "--test", *reporters]
     with runner.isolated_cluster(tmp_path):
         status = runner.run([*command, *sorted(source.glob("test/*.test.js"))], source)
     runner.check_result(status, runner.count_outcomes(report), 336, record_property)

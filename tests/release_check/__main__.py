@@ -3,70 +3,50 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
 import os
 import secrets
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from fnmatch import fnmatch
-from pathlib import Path
 from typing import Final
 
 from mqconsole.paths import SOURCE_ROOT
 from tests.release_check.parts import Part, list_parts, select_covering
 from tests.release_check.results import ResultStore
+from tests.release_check.revisions import list_changed_files, read_revision
 from tests.release_check.runner import Interrupted, Runner
 
 MAX_SEED_MINUTES: Final = 10
 """This leaves half of a part's time limit for its last batch of seeds."""
 
 
-def run_git(root: Path, *arguments: str) -> str:
-    """Return the output of a Git command. Exit with its message if it fails."""
-    git = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
-    if git.returncode:
-        raise SystemExit(f"git {' '.join(arguments)} failed: {git.stderr.strip()}")
-    return git.stdout
+def run_parts(
+    runner: Runner, parts: Sequence[Part], selected: Sequence[Part], jobs: int, repeat_seeded: bool = False
+) -> bool:
+    """Run the selected parts that have not passed on this revision. Return whether all of them have passed now.
 
-
-def list_changed_files(root: Path, commit: str) -> list[str]:
-    """Return the files that differ from ``commit``, including uncommitted, untracked and deleted ones."""
-    changed = run_git(root, "diff", "--name-only", "--no-renames", "-z", commit, "--")
-    untracked = run_git(root, "ls-files", "--others", "--exclude-standard", "-z")
-    return sorted(filter(None, (changed + untracked).split("\0")))
-
-
-def read_revision(root: Path) -> str:
-    """Return the abbreviated commit, followed by a digest of the uncommitted changes if there are any."""
-    commit = run_git(root, "rev-parse", "HEAD")[:8]
-    digest = hashlib.sha256()
-    changed_files = list_changed_files(root, "HEAD")
-    for name in changed_files:
-        digest.update(
-            f"\0{name}\0".encode() + ((root / name).read_bytes() if (root / name).is_file() else b"\0")
-        )
-    return f"{commit}-dirty-{digest.hexdigest()[:6]}" if changed_files else commit
-
-
-def run_parts(runner: Runner, parts: Sequence[Part], selected: Sequence[Part], jobs: int) -> bool:
-    """Run the selected parts that have not passed on this revision. Return whether all of them have passed now."""
+    With ``repeat_seeded``, the parts that draw seeds run even if they have passed.
+    """
     store, report_lock = runner.store, threading.Lock()
     futures: dict[str | None, Future[None]] = {}
 
     def run(part: Part) -> None:
         if part.needs in futures:
             futures[part.needs].result()
-        result = runner.run(part, read_revision(runner.root))
+        result = runner.run(part)
         with report_lock:
             print(f"{part.name}: {result.outcome} in {result.duration_s / 60:.1f} min", flush=True)
             store.write_report(parts, read_revision(runner.root))
 
     revision = read_revision(runner.root)
-    pending = [part for part in selected if not store.has_passed(part, revision)]
+    pending = [
+        part
+        for part in selected
+        if not store.has_passed(part, revision) or (repeat_seeded and part.batch_size)
+    ]
     print(f"Running {len(pending)} of {len(parts)} parts. Their logs are in {store.directory}.", flush=True)
     with ThreadPoolExecutor(jobs) as pool:
         for part in pending:
@@ -79,7 +59,7 @@ def run_parts(runner: Runner, parts: Sequence[Part], selected: Sequence[Part], j
     # The files may have changed during the run.
     revision = read_revision(runner.root)
     print(store.write_report(parts, revision), f"See {store.report_path}.")
-    return all(store.has_passed(part, revision) for part in selected)
+    return not runner.stopping.is_set() and all(store.has_passed(part, revision) for part in selected)
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -89,7 +69,9 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--list", action="store_true", help="print the selected parts instead of running them"
     )
-    parser.add_argument("--seed", type=int, help="the first seed (default: random)")
+    parser.add_argument(
+        "--seed", type=int, help="run the seeded parts again, from this seed (default: random)"
+    )
     parser.add_argument(
         "--seed-minutes",
         type=int,
@@ -124,12 +106,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.list:
         print(*(part.name for part in selected), sep="\n")
         return 0
+    if not selected:
+        print(f"No selected part covers a change since {options.since}, so nothing was checked.")
+        return 0
     first_seed = secrets.randbelow(10**9) if options.seed is None else options.seed
-    store = ResultStore(SOURCE_ROOT / "reports" / "release-check")
+    store = ResultStore(SOURCE_ROOT / "reports")
     runner = Runner(SOURCE_ROOT, store, first_seed, options.seed_minutes * 60)
-    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    for signal_number in (signal.SIGINT, signal.SIGTERM, *([] if is_under_nohup else [signal.SIGHUP])):
         signal.signal(signal_number, lambda *_: runner.stopping.set())
-    return 0 if run_parts(runner, parts, selected, options.jobs) else 1
+    return 0 if run_parts(runner, parts, selected, options.jobs, options.seed is not None) else 1
 
 
 if __name__ == "__main__":

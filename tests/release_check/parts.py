@@ -15,6 +15,7 @@ ENGINE: Final = (
     *("brokers/embedded/engine/*", "brokers/environment/*", "brokers/patterns/*"),
     *("brokers/content_encoding.py", "brokers/hardware.py"),
 )
+BROKER: Final = (*ENGINE, "brokers/embedded/*")
 PRODUCT: Final = ("brokers/*", "monitoring/*", "mqconsole/*", "templates/*", "manage.py")
 PAGES: Final = (*PRODUCT, "static/*", "assets/*", "locale/*")
 DOCUMENTATION: Final = ("*.md", "docs/*", "mkdocs.yml")
@@ -46,6 +47,9 @@ class Part:
     needs: str | None = None
     """An earlier part that prepares a cache for this one."""
 
+    def format_command(self, seed: int, count: int = 1) -> str:
+        return self.command.format(seed=seed, count=count)
+
 
 @dataclass(frozen=True)
 class Folder:
@@ -73,7 +77,7 @@ FOLDERS: Final = (
     Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=3, needs=IMAGE_PART),
-    Folder("client-suites", ("client_suites/*",), ("brokers/embedded/*", *ENGINE), shards=3),
+    Folder("client-suites", ("client_suites/*",), BROKER, shards=3),
     Folder("simulations", ("sim/*",), (*SIMULATOR, "brokers/*"), shards=2),
     Folder("console", ("console/*",), EVERYTHING),
     Folder("unit", ("*",), EVERYTHING),
@@ -107,7 +111,7 @@ SEEDED_PARTS: Final = (
         batch_size=1,
     ),
     Part(
-        "seeds-processes", "python -m tests.cluster.chaos --seed {seed} --seeds {count}", ENGINE, batch_size=1
+        "seeds-processes", "python -m tests.cluster.chaos --seed {seed} --seeds {count}", BROKER, batch_size=1
     ),
     Part(
         "seeds-machines",
@@ -130,8 +134,8 @@ SEEDED_PARTS: Final = (
     ),
     Part(
         "seeds-differential",
-        f"DIFFERENTIAL={{seed}}:{{count}} {PYTEST} tests/peers/test_differential.py",
-        (*ENGINE, "tests/peers/test_differential.py"),
+        f"DIFFERENTIAL={{seed}}:{{count}} {PYTEST} tests/peers/test_differential.py::test_both_brokers_agree",
+        (*BROKER, "tests/peers/test_differential.py"),
         batch_size=20,
     ),
     Part(
@@ -175,11 +179,31 @@ def select_covering(parts: Sequence[Part], changed_files: Iterable[str]) -> list
     A file that no part names, such as a lock file or a shared test helper, can affect every part and selects all.
     """
     names: set[str] = set()
-    for file in changed_files:
+    for file in _add_users(changed_files):
         covering = [part for part in parts if file in part.test_files or _matches(file, part.covers)]
         is_named = any(part.covers != EVERYTHING or file in part.test_files for part in covering)
         names.update(part.name for part in (covering if is_named else parts))
     return [part for part in parts if part.name in names]
+
+
+def _add_users(files: Iterable[str]) -> set[str]:
+    """Return the files, and the files in ``tests/`` that import or run a test module among them, recursively."""
+    sources = {
+        str(path.relative_to(SOURCE_ROOT)): path.read_text(encoding="utf-8")
+        for path in SOURCE_ROOT.glob("tests/**/*.py")
+        if "release_check" not in str(path.relative_to(SOURCE_ROOT))
+    }
+    used = set(files)
+    pending = set(used)
+    while pending:
+        if fnmatch(file := pending.pop(), "tests/*/test_*.py"):
+            import_line = f"from {file.removesuffix('.py').replace('/', '.')} import"
+            users = {
+                user for user, source in sources.items() if import_line in source or f'"{file}' in source
+            }
+            pending |= users - used
+            used |= users
+    return used
 
 
 def _matches(file: str, patterns: Iterable[str]) -> bool:

@@ -10,11 +10,14 @@ from xml.etree import ElementTree
 
 import msgspec
 
+from tests.prerequisites import MISSING_PREREQUISITE
 from tests.release_check.parts import UNAVAILABLE_CHECKS, Part
 
 PASSED: Final = "passed"
 FAILED: Final = "failed"
 TIMED_OUT: Final = "timed out"
+INCOMPLETE: Final = "incomplete"
+"""No test has failed, but a prerequisite was missing."""
 MAX_REASON_LENGTH: Final = 200
 
 
@@ -26,7 +29,6 @@ class Result(msgspec.Struct):
     duration_s: float = 0.0
     seeds: tuple[int, int] | None = None
     """The first and the last of the fresh seeds."""
-    failed_seeds: list[int] = []
     counts: dict[str, int] = {}
     """The number of tests by outcome."""
     failures: list[str] = []
@@ -35,31 +37,48 @@ class Result(msgspec.Struct):
     summaries: list[str] = []
     """The ``summary`` properties that tests have recorded."""
 
+    def fail(self, description: str, outcome: str = FAILED) -> None:
+        self.outcome = outcome
+        if description not in self.failures:
+            self.failures.append(description)
+
     def add_junit_report(self, path: Path) -> None:
-        for case in ElementTree.parse(path).iter("testcase"):  # noqa: S314  # pytest wrote the file
-            if case.get("name") is None:  # The run was interrupted during this test.
-                continue
-            name = f"{case.get('classname')}::{case.get('name')}"
+        try:
+            root = ElementTree.parse(path)  # noqa: S314  # pytest wrote the file
+        except ElementTree.ParseError as error:
+            self.fail(f"the JUnit report is unreadable: {error}")
+            return
+        # An interrupted test has no name, and a test that was rerun has one element for each attempt.
+        named = [case for case in root.iter("testcase") if case.get("name")]
+        cases = {f"{case.get('classname')}::{case.get('name')}": case for case in named}
+        if rerun_count := len(named) - len(cases):
+            self.counts["repeated"] = self.counts.get("repeated", 0) + rerun_count
+        for name, case in cases.items():
             outcome = PASSED
             if case.find("failure") is not None or case.find("error") is not None:
                 outcome = FAILED
-                self.failures.append(f"`{name}`")
+                self.fail(f"`{name}`")
             elif (skipped := case.find("skipped")) is not None:
                 outcome = "xfailed" if skipped.get("type") == "pytest.xfail" else "skipped"
                 reason = " ".join(skipped.get("message", "").split())[:MAX_REASON_LENGTH]
                 self.skips = dict(Counter(self.skips) + Counter([f"{outcome}: {reason}"]))
+                if reason.startswith(MISSING_PREREQUISITE) and self.outcome == PASSED:
+                    self.outcome = INCOMPLETE
             self.counts[outcome] = self.counts.get(outcome, 0) + 1
             for summary in case.iterfind("properties/property[@name='summary']"):
                 self.summaries.append(f"`{case.get('name')}`: {summary.get('value')}")
 
 
 class ResultStore:
-    """A directory with the result and the log of each part, and the report."""
+    """The result and the log of each part, the report, and the failed seeds, below ``reports_dir``."""
 
-    def __init__(self, directory: Path) -> None:
-        directory.mkdir(parents=True, exist_ok=True)
-        self.directory = directory
-        self.report_path = directory / "report.md"
+    def __init__(self, reports_dir: Path) -> None:
+        self.directory = reports_dir / "release-check"
+        self.report_path = self.directory / "report.md"
+        # The seeds are separate, so that they outlive the deletion of the results.
+        self._seeds_dir = reports_dir / "failed-seeds"
+        for directory in (self.directory, self._seeds_dir):
+            directory.mkdir(parents=True, exist_ok=True)
 
     def log_path(self, part: Part) -> Path:
         return self.directory / f"{part.name}.log"
@@ -69,9 +88,15 @@ class ResultStore:
         return msgspec.json.decode(path.read_bytes(), type=Result) if path.exists() else None
 
     def save(self, part: Part, result: Result) -> None:
-        partial = self.directory / f"{part.name}.partial"
-        partial.write_bytes(msgspec.json.encode(result))
-        partial.replace(partial.with_suffix(".json"))
+        _write_json(self.directory / f"{part.name}.json", result)
+
+    def load_failed_seeds(self, part: Part) -> dict[int, str]:
+        """Return the latest revision on which each seed has failed."""
+        path = self._seeds_dir / f"{part.name}.json"
+        return msgspec.json.decode(path.read_bytes(), type=dict[int, str]) if path.exists() else {}
+
+    def save_failed_seeds(self, part: Part, seeds: dict[int, str]) -> None:
+        _write_json(self._seeds_dir / f"{part.name}.json", seeds)
 
     def has_passed(self, part: Part, revision: str) -> bool:
         result = self.load(part)
@@ -103,3 +128,9 @@ class ResultStore:
                 lines += ["", f"## {heading}", "", *items]
         self.report_path.write_text("\n".join(lines) + "\n", encoding="utf-8")
         return verdict
+
+
+def _write_json(path: Path, value: object) -> None:
+    partial = path.with_suffix(".partial")
+    partial.write_bytes(msgspec.json.encode(value))
+    partial.replace(path)

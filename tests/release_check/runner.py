@@ -18,12 +18,14 @@ from typing import Final
 
 from tests.release_check.parts import Part
 from tests.release_check.results import FAILED, PASSED, TIMED_OUT, Result, ResultStore
+from tests.release_check.revisions import read_revision
+from tests.sim.commands import load_regression_seeds
 
 PART_TIMEOUT_S: Final = 20 * 60
 CLEANUP_TIMEOUT_S: Final = 60
 POLL_INTERVAL_S: Final = 0.2
-FAILED_SEEDS: Final = re.compile(r"failed: \[([\d, ]+)\]")
-"""The summary of a simulator that has run several seeds."""
+FAILED_SEEDS: Final = re.compile(r"(?:failed: \[|replay with \w+=)([\d, ]+)")
+"""The summary of a simulator that has run several seeds, or the message of a test for one seed."""
 
 
 class Interrupted(Exception):
@@ -42,40 +44,60 @@ class Runner:
     timeout_s: float = PART_TIMEOUT_S
     stopping: threading.Event = field(default_factory=threading.Event)
 
-    def run(self, part: Part, revision: str) -> Result:
+    def run(self, part: Part) -> Result:
         """Run ``part`` and store its result. Raise ``Interrupted`` if ``stopping`` is set before it ends."""
-        started = time.monotonic()
-        previous, result = self.store.load(part), Result(revision)
+        if self.stopping.is_set():
+            raise Interrupted
+        started, result = time.monotonic(), Result(read_revision(self.root))
         self.store.log_path(part).write_bytes(b"")
-        if not part.batch_size:
-            self._execute(part, part.command, result, started)
+        if part.batch_size:
+            self._run_seeded(part, result, started)
         else:
-            # Fresh seeds must not hide a failure, so a failed seed is repeated until it passes.
-            for seed in previous.failed_seeds if previous else ():
-                self._run_seeds(part, range(seed, seed + 1), result, started)
-            seed = self.first_seed
-            while result.seeds is None or time.monotonic() - started < self.seed_duration_s:
-                self._run_seeds(part, range(seed, seed + part.batch_size), result, started)
-                seed += part.batch_size
-                result.seeds = self.first_seed, seed - 1
+            self._execute(part, part.command, result, started)
         result.duration_s = time.monotonic() - started
+        if read_revision(self.root) != result.revision:
+            result.revision += "-edited"  # The part may have read the files of either revision.
         self.store.save(part, result)
         return result
 
-    def _run_seeds(self, part: Part, seeds: range, result: Result, started: float) -> None:
-        output = self._execute(part, part.command.format(seed=seeds[0], count=len(seeds)), result, started)
-        if output is None:
-            return
-        named = FAILED_SEEDS.search(output)
-        for seed in map(int, named[1].split(",")) if named else seeds:
-            if seed not in result.failed_seeds:
-                result.failed_seeds.append(seed)
-                result.failures.append(f"seed {seed}: `{part.command.format(seed=seed, count=1)}`")
+    def _run_seeded(self, part: Part, result: Result, started: float) -> None:
+        """Repeat the seeds that have failed, so that fresh ones hide no failure. Then run fresh ones."""
+        # The integration tier takes over a seed as soon as it is a regression seed.
+        regression_commands = {f"python -m {seed['command']}" for seed in load_regression_seeds()}
+        failed = {
+            seed: revision
+            for seed, revision in self.store.load_failed_seeds(part).items()
+            if part.format_command(seed) not in regression_commands
+        }
+
+        def run_batch(seeds: range) -> None:
+            output = self._execute(part, part.format_command(seeds[0], len(seeds)), result, started)
+            named = {int(seed) for listed in FAILED_SEEDS.findall(output or "") for seed in listed.split(",")}
+            for seed in seeds:
+                if output is not None and (seed in named or named.isdisjoint(seeds)):
+                    failed[seed] = result.revision
+                    result.fail(f"seed {seed}: `{part.format_command(seed)}`", result.outcome)
+                elif failed.get(seed) == result.revision:
+                    result.fail(
+                        f"seed {seed} passed now, but has failed on this commit: `{part.format_command(seed)}`"
+                    )
+                else:
+                    failed.pop(seed, None)
+            self.store.save_failed_seeds(part, failed)
+
+        for seed in list(failed):
+            if result.outcome != TIMED_OUT:
+                run_batch(range(seed, seed + 1))
+        seed = self.first_seed
+        while result.outcome != TIMED_OUT and (
+            result.seeds is None or time.monotonic() - started < self.seed_duration_s
+        ):
+            run_batch(range(seed, seed + part.batch_size))
+            seed += part.batch_size
+            result.seeds = self.first_seed, seed - 1
 
     def _execute(self, part: Part, command: str, result: Result, started: float) -> str | None:
         """Run a shell command and add its outcome to ``result``. Return its output if it failed, otherwise None."""
-        if self.stopping.is_set():
-            raise Interrupted
         log_path = self.store.log_path(part)
         with tempfile.TemporaryDirectory() as home, log_path.open("a") as log:
             print(f"$ {command}", file=log, flush=True)
@@ -103,25 +125,24 @@ class Runner:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
-            outcome = self._wait(process, started + self.timeout_s)
+            try:
+                outcome = self._wait(process, started + self.timeout_s)
+            finally:
+                _stop(process)
             if junit_path.exists():
                 result.add_junit_report(junit_path)
         if outcome == PASSED:
             return None
-        result.outcome = outcome
-        if not result.failures or outcome == TIMED_OUT:
-            result.failures.append(f"{outcome}; see `{log_path.name}`")
+        result.fail(f"{outcome}; see `{log_path.name}`", outcome)
         return log_path.read_bytes()[offset:].decode(errors="replace")
 
     def _wait(self, process: subprocess.Popen[bytes], deadline: float) -> str:
-        while process.poll() is None:
-            if self.stopping.wait(POLL_INTERVAL_S):
-                _stop(process)
-                raise Interrupted
+        while not self.stopping.wait(POLL_INTERVAL_S):
+            if process.poll() is not None:
+                return PASSED if process.returncode == 0 else FAILED
             if time.monotonic() >= deadline:
-                _stop(process)
                 return TIMED_OUT
-        return PASSED if process.returncode == 0 else FAILED
+        raise Interrupted
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:

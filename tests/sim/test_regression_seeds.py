@@ -4,37 +4,30 @@ from __future__ import annotations
 
 import re
 import subprocess
-import tomllib
-from pathlib import Path
-from typing import Final
+from typing import Any
 
 import pytest
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.prerequisites import skip_loudly
-from tests.sim.commands import run_module
+from tests.sim.commands import REGRESSION_SEEDS_FILE, load_regression_seeds, run_module
 
 pytestmark = pytest.mark.integration
-
-SEEDS_FILE: Final = Path(__file__).with_name("regression_seeds.toml")
-SEED_OPTION: Final = re.compile(r"--seed[ =](\d+)")
 
 
 class KnownViolation(Exception):
     """A seed has failed in the way that its open issue describes."""
 
 
-def as_parameter(command: str, fault: str, issue: int | None = None, violation: str | None = None) -> object:
-    xfail = pytest.mark.xfail(reason=f"issue {issue}: {fault}", raises=KnownViolation, strict=True)
-    return pytest.param(
-        command, violation, id=command.removeprefix("tests.sim."), marks=[xfail] * bool(issue)
+def as_parameter(seed: dict[str, Any]) -> object:
+    xfail = pytest.mark.xfail(
+        reason=f"issue {seed.get('issue')}: {seed['fault']}", raises=KnownViolation, strict=True
     )
+    marks = [xfail] if "issue" in seed else []
+    return pytest.param(seed["command"], seed.get("violation"), id=seed["command"], marks=marks)
 
 
-@pytest.mark.parametrize(
-    ("command", "violation"),
-    [as_parameter(**seed) for seed in tomllib.loads(SEEDS_FILE.read_text(encoding="utf-8"))["seeds"]],
-)
+@pytest.mark.parametrize(("command", "violation"), list(map(as_parameter, load_regression_seeds())))
 def test_seed_passes(command: str, violation: str | None) -> None:
     try:
         run_module(*command.split())
@@ -47,10 +40,14 @@ def test_seed_passes(command: str, violation: str | None) -> None:
 def test_no_seed_was_removed() -> None:
     if not (PROJECT_ROOT / ".git").exists():
         skip_loudly("the history of the regression seeds needs a Git checkout")
-    history = subprocess.check_output(
-        ["git", "log", "--patch", "--format=", "--", SEEDS_FILE], cwd=PROJECT_ROOT
-    )
-    removed = set(SEED_OPTION.findall(history.decode())) - set(SEED_OPTION.findall(SEEDS_FILE.read_text()))
+    git_log = ["git", "log", "--patch", "--format=", "--", str(REGRESSION_SEEDS_FILE)]
+    history = subprocess.check_output(git_log, cwd=PROJECT_ROOT, text=True)
+    kept = {
+        command
+        for seed in load_regression_seeds()
+        for command in (seed["command"], *seed.get("replaces", ()))
+    }
+    removed = set(re.findall(r'^\+command = "(.*)"', history, re.MULTILINE)) - kept
     assert not removed, (
-        f"Restore these seeds. If one fails, fix the fault or name its issue in {SEEDS_FILE.name}."
+        f"Restore these seeds. If one fails, fix the fault or name its issue in {REGRESSION_SEEDS_FILE}."
     )

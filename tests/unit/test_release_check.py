@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,13 +10,16 @@ import pytest
 
 from mqconsole.paths import SOURCE_ROOT
 from tests.release_check import runner as runner_module
-from tests.release_check.__main__ import list_changed_files, read_revision, run_git, run_parts
+from tests.release_check.__main__ import run_parts
 from tests.release_check.parts import Part, list_parts, select_covering
 from tests.release_check.results import ResultStore
+from tests.release_check.revisions import list_changed_files, read_revision, run_git
 from tests.release_check.runner import Runner
 from tests.timeouts import until
 
 pytestmark = pytest.mark.integration
+
+PYTEST_EXAMPLE = "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest ../test_example.py"
 
 
 @pytest.fixture
@@ -65,6 +67,8 @@ def test_every_test_file_is_in_exactly_one_part() -> None:
         ("brokers/adapters/rabbitmq/cluster.py", {"rabbitmq-1", "seeds-rabbitmq-faults"}, {"seeds-mqtt"}),
         ("brokers/embedded/engine/core/raft/log.py", {"seeds-raft", "cluster-1", "compose"}, set()),
         ("tests/containers/test_kubernetes.py", {"kubernetes"}, {"compose", "cluster-1"}),
+        ("tests/containers/test_image.py", {"image", "containers-1"}, {"seeds-raft"}),
+        ("tests/cluster/test_direct_reply.py", {"compiled-build"}, {"compose"}),
         ("docs/mqtt.md", {"unit"}, {"seeds-mqtt"}),
     ],
 )
@@ -111,6 +115,8 @@ def test_any_change_makes_a_result_outdated(runner: Runner) -> None:
 
 def test_part_does_not_pass_if_the_files_change_during_the_run(runner: Runner) -> None:
     assert run(runner, traced("part", "echo edited >source.py")) == (False, ["part"])
+    run_git(runner.root, "checkout", "source.py")
+    assert run(runner, traced("part")) == (True, ["part"])
 
 
 def test_interrupted_run_stops_its_processes_and_continues_later(runner: Runner) -> None:
@@ -144,7 +150,43 @@ def test_fresh_seeds_do_not_hide_a_failed_seed(runner: Runner) -> None:
     runner.first_seed = 20
     assert run(runner, part) == (False, ["12+1", "20+5"])
     (runner.root.parent / "fixed").touch()
+    assert run(runner, part) == (False, ["12+1", "20+5"])
+    assert "seed 12 passed now, but has failed on this commit" in runner.store.report_path.read_text()
+    commit_file(runner.root, "fix.py")
     assert run(runner, part) == (True, ["12+1", "20+5"])
+    assert runner.store.load_failed_seeds(part) == {}
+
+
+def test_failed_seed_survives_an_interruption(runner: Runner) -> None:
+    part = Part("seeds", "test {seed} != 10 && exec sleep 1000", (), batch_size=1)
+    runner.seed_duration_s = 1000
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run, runner, part)
+        until(lambda: runner.store.load_failed_seeds(part), "the first seed fails")
+        runner.stopping.set()
+    assert list(runner.store.load_failed_seeds(part)) == [10]
+
+
+def test_no_seed_starts_after_the_time_limit(runner: Runner) -> None:
+    part = Part("seeds", "exec sleep 1000", (), batch_size=100)
+    runner.timeout_s = 0.05
+    runner.store.save_failed_seeds(part, {1: "earlier", 2: "earlier"})
+    assert not run(runner, part)[0]
+    assert runner.store.load_failed_seeds(part) == {1: read_revision(runner.root), 2: "earlier"}
+
+
+def test_regression_seed_is_not_repeated(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner_module, "load_regression_seeds", lambda: [{"command": "timeit -n 1 1/0"}])
+    part = Part("seeds", "python -m timeit -n 1 1/{seed}", (), batch_size=1)
+    runner.store.save_failed_seeds(part, {0: "earlier"})
+    assert run(runner, part)[0]
+
+
+def test_missing_prerequisite_makes_a_part_incomplete(runner: Runner, tmp_path: Path) -> None:
+    source = "from tests.prerequisites import skip_loudly\ndef test_podman(): skip_loudly('no Podman')"
+    (tmp_path / "test_example.py").write_text(source)
+    assert not run(runner, traced("part", f"CI= PYTHONPATH={SOURCE_ROOT} {PYTEST_EXAMPLE}"))[0]
+    assert "| incomplete | 1 skipped |" in runner.store.report_path.read_text()
 
 
 def test_report_names_failed_and_skipped_tests(runner: Runner, tmp_path: Path) -> None:
@@ -156,8 +198,7 @@ def test_skipped(): pytest.skip("Podman is not installed")
 @pytest.mark.xfail(reason="issue 57", strict=True)
 def test_known_fault(): assert False
 """)
-    command = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest ../test_example.py"
-    assert not run(runner, traced("part", command))[0]
+    assert not run(runner, traced("part", PYTEST_EXAMPLE))[0]
     report = runner.store.report_path.read_text()
     assert "| failed | 1 failed, 1 passed, 1 skipped, 1 xfailed |" in report
     for text in ("::test_fails`", "1 skipped: Podman is not installed", "1 xfailed: issue 57", "41 passed"):

@@ -202,6 +202,14 @@ def test_a_test_that_is_too_costly_fails_and_names_its_tier(project: Project) ->
     )
 
 
+def test_the_rerun_policy_hides_neither_a_costly_test_nor_an_unexpected_pass(project: Project) -> None:
+    unexpected_pass = "@pytest.mark.xfail(strict=True)\ndef test_fixed(): pass"
+    project.add("cluster/test_a", COSTLY_TESTS + unexpected_pass)
+    result = project.run("--tier", "integration")
+    result.assert_outcomes(passed=5, failed=2)
+    assert names(result, "FAILED") == {"test_exited_child", "test_fixed"}
+
+
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_only_timeouts_are_rerun_and_they_are_named(project: Project, workers: str) -> None:
     project.add("cluster/test_a", FLAKY_TESTS)

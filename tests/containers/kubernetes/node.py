@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from tests.containers.cgroups import own_cgroups
 from tests.containers.compose import require_tool
 from tests.containers.kubernetes.control_plane import ControlPlane
@@ -86,7 +88,8 @@ def require_node() -> None:
     if not CNI_PLUGINS.exists():
         skip_loudly("the CNI plugins are not installed: apt-get install containernetworking-plugins")
     if "memory" not in own_cgroups():
-        skip_loudly("the sandbox can confine a kubelet only on a machine with cgroup v1")
+        # No installation can change this, so it must not fail CI. The release check reports the skip.
+        pytest.skip("the sandbox can confine a kubelet only on a machine with cgroup v1")
 
 
 class Node:
