@@ -36,7 +36,12 @@ Parameters.DEFAULT_SOCKET_TIMEOUT = Parameters.DEFAULT_STACK_TIMEOUT = WAIT_TIME
 settings.register_profile("shared machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared machine")
 
-SINGLE_WORKER_FOLDERS: Final = ("tests/peers/", "tests/cluster/conformance/", "tests/containers/")
+SINGLE_WORKER_FOLDERS: Final = (
+    "tests/peers/",
+    "tests/cluster/conformance/",
+    "tests/containers/",
+    "tests/browser/",
+)
 """Folders whose tests share processes that are slow to start, or overload a small machine if they run together."""
 TEST_FRAME_SLOTS: Final = 1 << 16
 """512 KiB. Chunk sizes are powers of two, so about as much again remains free."""

@@ -17,7 +17,7 @@ import pytest
 
 from tests.tiers import EXTENDED, FAST, INTEGRATION, TIERS, selected_tiers, tier_of
 
-MAX_CPU_S: Final = {FAST: 5.0, INTEGRATION: 600.0}
+MAX_CPU_S: Final = {FAST: 4.0, INTEGRATION: 90.0}
 """The limit for a test's body on the reference machine. It is several times the cost of a slow test."""
 REFERENCE_CALIBRATION_S: Final = 0.05
 """The CPU time of the calibration workload on the reference machine."""
@@ -57,7 +57,7 @@ def _read_descendants_cpu_s() -> float:
 def measure_slowdown() -> float:
     """Return how many times more CPU time than the reference machine this one needs at the moment."""
     started = time.thread_time()
-    sorted({str(number): number for number in range(200_000)}, key=lambda key: key[::-1])
+    sum(len(str(number)) for number in range(500_000))
     return (time.thread_time() - started) / REFERENCE_CALIBRATION_S
 
 

@@ -126,8 +126,9 @@ def test_main_pages_are_accessible_in_both_themes(console: Console, context: Bro
     assert not problems, "\n".join(problems)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("_sample_data")
-@pytest.mark.parametrize("variant", ["wide, dark", pytest.param("phone, light", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("variant", ["wide, dark", "phone, light"])
 def test_every_page_is_accessible(console: Console, context: BrowserContext, variant: str) -> None:
     page = context.new_page()
     errors: list[str] = []
@@ -167,6 +168,7 @@ def _open(page: Page, console: Console, crawled_page: CrawledPage) -> None:
     page.evaluate("for (const one of document.querySelectorAll('#sidebar, .topbar, #help')) one.remove()")
 
 
+@pytest.mark.extended
 def test_dialogs_are_accessible(console: Console, context: BrowserContext) -> None:
     with channel_on(console.cluster, "node1") as channel:
         channel.confirm_delivery()

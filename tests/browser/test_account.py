@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import Page, Request, Route, expect
 
 from tests.browser.conftest import PASSWORD, Console, sign_in
+
+pytestmark = pytest.mark.extended
 
 
 def _plug_in_key(page: Page) -> None:

@@ -12,6 +12,8 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import Console, sign_in
 from tests.notification_receivers import Mailbox, Webhook
 
+pytestmark = pytest.mark.extended
+
 MAIL_SETTINGS_SCRIPT = """
 from django.conf import settings
 settings.EMAIL_HOST, settings.EMAIL_PORT, settings.MQ_BASE_URL = {mail.hostname!r}, {mail.port}, {url!r}

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Console, sign_in
+
+pytestmark = pytest.mark.extended
 
 
 def test_api_documentation_lists_and_expands_endpoints(console: Console, page: Page) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 import pika
+import pytest
 from django.urls import reverse
 from playwright.sync_api import Browser, BrowserContext, Page, ViewportSize, expect
 
@@ -22,6 +23,8 @@ from brokers.adapters.interfaces.topology import Policy
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.harness import Cluster
+
+pytestmark = pytest.mark.extended
 
 MARKER: Final = "owned"
 NAME: Final = (

@@ -12,6 +12,8 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import Console, sign_in
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 DESCRIBE_FOCUS_SCRIPT = """
 () => {
   const seen = document.activeElement;

@@ -12,6 +12,8 @@ from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import Publisher, declare
 from tests.cluster.clients import channel_on
 
+pytestmark = pytest.mark.extended
+
 MAX_LAYOUT_SHIFT: Final = 0.1
 """Cumulative layout shift that counts as good (web.dev/cls)."""
 UPDATE_COUNT: Final = 3

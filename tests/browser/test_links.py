@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.conftest import Console, sign_in
+
+pytestmark = pytest.mark.extended
 
 
 def select_action(row: Locator, name: str) -> None:

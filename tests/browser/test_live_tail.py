@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.cluster.clients import channel_on
+
+pytestmark = pytest.mark.extended
 
 
 def publish(console: Console, *customers: str) -> None:

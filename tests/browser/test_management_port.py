@@ -6,12 +6,15 @@ import shutil
 from pathlib import Path
 
 import httpx
+import pytest
 from playwright.sync_api import Page, expect
 
 from brokers.embedded.engine.config import NodeConfig
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+
+pytestmark = pytest.mark.extended
 
 TIMEOUT_MS = 1000 * WAIT_TIMEOUT_S
 

@@ -11,6 +11,8 @@ from tests.browser.conftest import Console, sign_in
 from tests.cluster.harness import free_base_port
 from tests.cluster.mqtt import connected
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def port(console: Console) -> Iterator[int]:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from django.conf import settings
 from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import TIMEOUT_MS, Console, sign_in
 from tests.browser.traffic import declare
 from tests.prerequisites import skip_loudly
+
+pytestmark = pytest.mark.extended
 
 
 def test_keyboard_shortcuts_navigate_and_open_help(console: Console, page: Page) -> None:

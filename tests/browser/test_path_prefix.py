@@ -30,6 +30,8 @@ from tests.prerequisites import skip_loudly
 from tests.timeouts import until_ready
 from tests.url_patterns import path_of, patterns
 
+pytestmark = pytest.mark.extended
+
 PREFIX: Final = "/mq"
 URL_ATTRIBUTE: Final = re.compile(r'\s(?:href|src|action|formaction|hx-get|hx-post|ws-connect)="([^"]*)"')
 UNPREFIXED_PATH: Final = re.compile(
@@ -132,9 +134,7 @@ def submit_password(page: Page, name: str) -> None:
     page.get_by_role("button", name="Sign in", exact=True).click()
 
 
-@pytest.mark.parametrize(
-    "mode", ["header", *(pytest.param(mode, marks=pytest.mark.extended) for mode in ("keep", "strip"))]
-)
+@pytest.mark.parametrize("mode", ["header", "keep", "strip"])
 def test_a_session_stays_under_the_prefix(page: Page, tmp_path: Path, migrated: Path, mode: str) -> None:
     with serve(tmp_path, migrated, mode) as site:
         problems = watch(page, site)
@@ -173,7 +173,6 @@ def test_a_session_stays_under_the_prefix(page: Page, tmp_path: Path, migrated: 
         assert problems == []
 
 
-@pytest.mark.extended
 def test_single_sign_on_and_security_key(page: Page, tmp_path: Path, migrated: Path) -> None:
     with run_provider() as provider:
         env = {"MQ_OIDC_URL": provider.url, "MQ_OIDC_CLIENT": "console", "MQ_OIDC_SECRET": provider.secret}
@@ -203,7 +202,6 @@ def test_single_sign_on_and_security_key(page: Page, tmp_path: Path, migrated: P
             assert problems == []
 
 
-@pytest.mark.extended
 def test_sign_in_without_proxy_headers_or_prefix(page: Page, tmp_path: Path, migrated: Path) -> None:
     with serve(tmp_path, migrated, "bare") as site:
         for url in (site.url, f"{site.console.url}/login/"):
@@ -213,7 +211,6 @@ def test_sign_in_without_proxy_headers_or_prefix(page: Page, tmp_path: Path, mig
             page.wait_for_url(f"**{PREFIX}/clusters/local/")
 
 
-@pytest.mark.extended
 def test_no_page_has_a_url_outside_the_prefix(page: Page, tmp_path: Path, migrated: Path) -> None:
     with serve(tmp_path, migrated, "header") as site:
         create_sample_data(site.console)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import pika
+import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.clicks import at_most_clicks
@@ -16,6 +17,8 @@ from tests.browser.conftest import PASSWORD, Console, sign_in
 from tests.browser.test_backups import RUN_WORKER_SCRIPT
 from tests.cluster.clients import channel_on
 from tests.notification_receivers import Webhook
+
+pytestmark = pytest.mark.extended
 
 ARCHIVE_AND_DELETE_SCRIPT: Final = (
     "from brokers.models import Cluster\n"

@@ -7,12 +7,15 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pika
+import pytest
 from playwright.sync_api import Page, expect
 
 from brokers.embedded.supervisor.node_exits import ExitRecorder
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.celery_client import TRACE_ID, dead_letter_tasks
+
+pytestmark = pytest.mark.extended
 
 
 def test_find_the_failing_task_and_its_trace(console: Console, page: Page) -> None:

@@ -8,6 +8,8 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 
+pytestmark = pytest.mark.extended
+
 
 def test_declare_bind_test_routing_and_close_connection(console: Console, page: Page) -> None:
     port = console.cluster.config.nodes[0].amqp

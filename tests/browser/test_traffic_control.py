@@ -14,6 +14,8 @@ from playwright.sync_api import Page, expect
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 
+pytestmark = pytest.mark.extended
+
 QUEUES: Final = ("gated-1", "gated-2")
 BACKLOG: Final = 50
 BREAKER: Final = {"x-breaker-threshold": 50, "x-breaker-min-deliveries": 5, "x-breaker-backoff": "3600000"}

@@ -7,12 +7,15 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
+import pytest
 from playwright.sync_api import Page
 
 from tests.browser.npm import install_packages
 from tests.cluster.harness import Cluster, free_port
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
+
+pytestmark = pytest.mark.extended
 
 EXCHANGE_MESSAGES: Final = """async ([mqttUrl, stompUrl, timeoutMs]) => {
   const exchange = async () => {

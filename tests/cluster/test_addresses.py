@@ -15,6 +15,8 @@ from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT, run, wait_for_nodes
 from tests.timeouts import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Machine]]:

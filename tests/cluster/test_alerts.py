@@ -141,6 +141,7 @@ def test_node_down_is_notified_and_resolved(services: Services, inbox: Inbox) ->
     assert inbox.wait_for_next("node-down", "resolved", "node3")["alert"]["resolved"]
 
 
+@pytest.mark.extended
 def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: Inbox) -> None:
     with services.paused("beat"), services.paused("worker"):
         inbox.wait_for_all("firing", beat_silent="beat", worker_silent="worker")
@@ -158,6 +159,7 @@ def test_celery_reports_missing_watcher_and_collector_heartbeats(services: Servi
     inbox.wait_for_all("resolved", watcher_silent="watcher", collector_silent="collector")
 
 
+@pytest.mark.extended
 def test_notification_is_sent_when_whole_cluster_is_stopped(
     services: Services, inbox: Inbox, heartbeat_hook: Webhook
 ) -> None:

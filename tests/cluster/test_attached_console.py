@@ -36,6 +36,8 @@ from tests.cluster.stack import ADMIN, WebSession
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until_ready
 
+pytestmark = pytest.mark.extended
+
 POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
 CONSOLE_URL: Final = "http://localhost:8000"
 RUN: Final = ("manage.py", "console", "run")

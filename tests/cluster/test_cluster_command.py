@@ -170,6 +170,7 @@ def test_start_is_idempotent_and_rejects_different_node_count(command: ClusterCo
     assert "stop it before changing these settings" in result.stderr
 
 
+@pytest.mark.extended
 def test_killed_supervisor_stops_its_nodes_and_next_start_works(command: ClusterCommand) -> None:
     command.start(nodes=1)
     pids = [node["pid"] for node in command.nodes().values()]
@@ -191,6 +192,7 @@ def test_port_in_use_is_reported_and_nothing_is_left_running(command: ClusterCom
     assert HomeLock.holder(command.home) is None
 
 
+@pytest.mark.extended
 def test_crash_looping_node_is_reported_with_its_log(command: ClusterCommand) -> None:
     command.start(nodes=1)
     stop_in_background(command.home)

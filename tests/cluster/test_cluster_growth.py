@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from brokers.embedded.engine.config import ClusterConfig
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
+
+pytestmark = pytest.mark.extended
 
 
 def test_new_nodes_join_as_learners_and_become_voters(make_cluster: Callable[..., Cluster]) -> None:

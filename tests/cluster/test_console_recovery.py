@@ -13,6 +13,8 @@ import pytest
 
 from tests.cluster.services import Services
 
+pytestmark = pytest.mark.extended
+
 BACKUP_KEY = "a backup key for tests alone"
 ADD_DATA = """
 from brokers.models import Cluster

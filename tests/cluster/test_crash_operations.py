@@ -1,7 +1,7 @@
 """Background operations on messages, and drills, while console services or a node are killed.
 
 All tests share one supervised stack with continuous background traffic. Operations are started through the
-web forms, and every message is accounted for. The extended tier has more combinations of operation and victim.
+web forms, and every message is accounted for.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from pika.exceptions import AMQPConnectionError
 from tests.cluster.clients import connect, count
 from tests.cluster.stack import ADMIN, WAIT_TIMEOUT_S, Stack
 from tests.cluster.traffic import Traffic
+
+pytestmark = pytest.mark.extended
 
 MESSAGE_COUNT = 1200
 """The number of messages that each operation processes."""
@@ -221,9 +223,7 @@ def assert_all_present(received: list[tuple[int, dict[str, Any]]]) -> Counter[in
 # Tests
 
 
-@pytest.mark.parametrize(
-    "victim", ["console", pytest.param("node", marks=pytest.mark.extended)], indirect=True
-)
+@pytest.mark.parametrize("victim", ["console", "node"], indirect=True)
 def test_redrive_and_replay(stack: Stack, victim: str) -> None:
     rng = random.Random(victim)
     dlq = create_dead_letters(stack, victim)
@@ -264,9 +264,7 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
         assert set(counts.values()) == {1}
 
 
-@pytest.mark.parametrize(
-    "victim", [pytest.param("console", marks=pytest.mark.extended), "node"], indirect=True
-)
+@pytest.mark.parametrize("victim", ["console", "node"], indirect=True)
 def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
     prefix = f"{victim}."
@@ -294,7 +292,6 @@ def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     assert assert_succeeded(stack, verify, None)["result"]["messages"] == sum(messages.values())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("victim", ["console", "node"], indirect=True)
 def test_verify_discard_and_export(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
@@ -350,7 +347,6 @@ def test_drill_and_recovery(stack: Stack, recovery_point: str) -> None:
     assert backup_created_by(stack, recovery)[1][BACKED_UP_QUEUE] == MESSAGE_COUNT
 
 
-@pytest.mark.extended
 def test_web_server_killed_while_accepting_an_operation(stack: Stack) -> None:
     """The operation runs completely or not at all. It is never left half started."""
     rng = random.Random("order")

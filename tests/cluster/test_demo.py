@@ -24,6 +24,8 @@ from monitoring.timeseries import backups
 from tests.cluster.harness import Cluster
 from tests.timeouts import until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def adapter(db: None, cluster: Cluster, settings: Any, tmp_path: Path) -> Adapter:

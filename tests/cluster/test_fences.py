@@ -17,7 +17,10 @@ from tests.cluster.faulty_node import DIVERGENCE_MARKER, FAULTY_NODE, LEADER_POI
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.skipif(not isfunction(QueueState.apply), reason="compiled methods cannot be patched")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not isfunction(QueueState.apply), reason="compiled methods cannot be patched"),
+]
 
 FAULTY_NODE_ARGS = ("-m", "tests.cluster.faulty_node")
 

@@ -19,6 +19,8 @@ from mqconsole.audit.tasks import MACHINE_INVITED_EVENT, MACHINES_LOST_EVENT, ex
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 def declare(cluster: Cluster, queues: Mapping[str, Collection[int]]) -> None:
     """Declare queues bound to amq.direct, each with replicas on the given node numbers."""

@@ -10,11 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.embedded.supervisor.forced_recovery import removal_reports
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT, run, wait_for_nodes
 from tests.timeouts import WAIT_TIMEOUT_S, until
+
+pytestmark = pytest.mark.extended
 
 
 def cluster(machine: Machine, *arguments: str) -> tuple[int, str]:

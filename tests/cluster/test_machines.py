@@ -127,6 +127,7 @@ while Operation.objects.get(kind="purge-many").state != "paused":
 """
 
 
+@pytest.mark.extended
 def test_cluster_expands_to_three_machines_and_console_survives_loss_of_first(
     tmp_path: Path, migrated: Path
 ) -> None:

@@ -12,6 +12,8 @@ from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 QUEUE_COUNT = 150
 
 

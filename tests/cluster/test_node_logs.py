@@ -6,12 +6,16 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.embedded.engine.control.log_rows import LogQuery, NodeLog
 from brokers.embedded.engine.processes import running_nodes
 from tests.cluster.machines import Machines, require_namespaces
 from tests.timeouts import until
+
+pytestmark = pytest.mark.extended
 
 
 def test_log_of_a_node_on_another_machine(tmp_path: Path) -> None:

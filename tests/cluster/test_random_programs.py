@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from tests.cluster.harness import Cluster
 from tests.cluster.random_programs import ProgramRunner, run
+
+pytestmark = pytest.mark.extended
 
 
 def test_random_client_and_operator_actions_do_not_harm_nodes(make_cluster: Callable[..., Cluster]) -> None:

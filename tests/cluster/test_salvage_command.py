@@ -8,11 +8,14 @@ import sys
 from pathlib import Path
 
 import pika
+import pytest
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.management.commands.cluster import EXIT_DATA_LOSS
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S, until
+
+pytestmark = pytest.mark.extended
 
 BODIES = [f"order-{number:03}".encode() for number in range(20)]
 DAMAGED = BODIES[7]

@@ -85,6 +85,7 @@ def test_delete_after_counts_equal_bodies(shovel: Shovel) -> None:
     assert shovel.destination.count() == 33
 
 
+@pytest.mark.extended
 def test_delete_after_does_not_wait_for_a_full_prefetch_of_one_group(
     make_cluster: Callable[..., Cluster],
 ) -> None:
@@ -137,6 +138,7 @@ def test_own_queue_is_deleted_with_the_shovel(shovel: Shovel, cluster: Cluster) 
     until(lambda: len(cluster.snapshot()["queues"]) == 1, "only the destination remains")
 
 
+@pytest.mark.extended
 def test_blocked_shovel_holds_a_bounded_number_of_bytes(shovel: Shovel) -> None:
     shovel.source.declare()
     shovel.source.publish(range(12), size=3 << 20)
@@ -194,6 +196,7 @@ def test_shovel_has_only_the_access_of_its_owner(shovel: Shovel, cluster: Cluste
     shovel.wait_for("error", "loopback")
 
 
+@pytest.mark.extended
 def test_silent_broker_is_detected_by_heartbeats(shovel: Shovel) -> None:
     shovel.fill(100, 1000)
     proxy = shovel.throttle(shovel.destination)
@@ -240,6 +243,7 @@ def test_shovel_moves_after_a_failure_of_its_node(
     cluster.wait_for(lambda: not shovel.exists(), "the shovel has deleted itself")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["source", "destination"])
 def test_killed_end(shovel: Shovel, make_cluster: Callable[..., Cluster], end: str) -> None:
     remote = make_cluster(1).start()
@@ -255,6 +259,7 @@ def test_killed_end(shovel: Shovel, make_cluster: Callable[..., Cluster], end: s
     shovel.destination.take_all_of(100, PREFETCH)
 
 
+@pytest.mark.extended
 def test_rolling_restart(shovel: Shovel, cluster: Cluster) -> None:
     shovel.fill(0)
     shovel.define()
@@ -265,6 +270,7 @@ def test_rolling_restart(shovel: Shovel, cluster: Cluster) -> None:
     shovel.destination.take_all_of(90, PREFETCH)
 
 
+@pytest.mark.extended
 def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)
@@ -291,6 +297,7 @@ def test_standby_gets_no_offset_before_the_messages(make_cluster: Callable[..., 
     shovel.destination.take_all_of(PREFETCH, PREFETCH)
 
 
+@pytest.mark.extended
 def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[..., Cluster]) -> None:
     primary, standby = make_cluster(1).start(), make_cluster(1).start()
     follow(primary, standby)

@@ -7,11 +7,15 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.management.commands.cluster import EXIT_DATA_LOSS, EXIT_NO_MAJORITY
 from tests.cluster.harness import Cluster
 from tests.cluster.test_cluster_command import ClusterCommand
 from tests.cluster.test_forced_recovery import declare, publish, take_all
+
+pytestmark = pytest.mark.extended
 
 
 def status_when_waiting(cluster: Cluster, cause: str, exit_code: int = EXIT_NO_MAJORITY) -> str:

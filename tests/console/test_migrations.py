@@ -18,7 +18,7 @@ from mqconsole import pre_release_database
 from mqconsole.accounts.models import ProviderGrant
 from tests.timeouts import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.extended
 
 READ_CONVERTED = """
 import json

@@ -26,6 +26,7 @@ SIMULATIONS: Final = {
     "archive": "tests.sim.archive --seconds 15",
 }
 """Each run prints either its history or a checksum of all network traffic."""
+CI_SIMULATIONS: Final = ("gates", "groups", "history", "recovery")
 REAL_VALUES: Final = re.compile(r"[\d.]+ s of CPU time|/tmp\w+")
 """The parts of a simulation's output that are not simulated: its CPU time and its temporary folders."""
 SUITES: Final = {
@@ -40,9 +41,9 @@ SUITES: Final = {
         "tests/cluster/test_backups.py::test_message_larger_than_a_control_api_line_is_restored",
         "tests/cluster/conformance/test_exchanges.py::test_fanout_routes_to_all_queues",
     ),
-    # Failover, restart, malformed input, and large bodies that must not be copied.
-    "core": (
-        "tests/smoke/test_broker.py",
+    "failover": ("tests/smoke/test_broker.py",),
+    # Malformed input, and large bodies that must not be copied.
+    "unit": (
         "tests/unit/engine/amqp",
         "tests/unit/engine/session/test_large_messages.py",
     ),
@@ -83,7 +84,13 @@ with Cluster(pathlib.Path(sys.argv[1]), nodes=1) as cluster:
     assert f"{compiled_tree / ENGINE}/native__mypyc." in maps
 
 
-@pytest.mark.parametrize("workload", SIMULATIONS)
+@pytest.mark.parametrize(
+    "workload",
+    [
+        pytest.param(name, marks=() if name in CI_SIMULATIONS else pytest.mark.extended)
+        for name in SIMULATIONS
+    ],
+)
 def test_both_builds_produce_the_same_history(
     compiled_tree: Path, interpreted_tree: Path, workload: str
 ) -> None:
@@ -94,7 +101,9 @@ def test_both_builds_produce_the_same_history(
     assert compiled == interpreted != []
 
 
-@pytest.mark.parametrize("suite", SUITES)
+@pytest.mark.parametrize(
+    "suite", ["failover", *(pytest.param(name, marks=pytest.mark.extended) for name in ("cluster", "unit"))]
+)
 def test_selected_tests_pass_on_the_compiled_build(compiled_tree: Path, tmp_path: Path, suite: str) -> None:
     options = f"--basetemp={tmp_path / 'tests'}", "--exitfirst"
     run_python(compiled_tree, "-m", "pytest", *options, *SUITES[suite], MQ_HOME=str(tmp_path))

@@ -24,6 +24,8 @@ from tests.cluster.stack import ADMIN, RunProcess, WebSession
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 INSTALL_TIMEOUT_S: Final = 1100
 PRIVATE_FILES: Final = (
     "var/secret-key",
@@ -133,7 +135,7 @@ def test_build_fails_if_the_chart_library_cannot_be_fetched(tmp_path: Path) -> N
     [
         ("yes", "wheel", "MQCONSOLE_BUILD is 'yes'"),
         ("compiled", "wheel:editable", "cannot be compiled"),
-        pytest.param("compiled", "wheel", "missing-compiler", marks=pytest.mark.extended),
+        ("compiled", "wheel", "missing-compiler"),
     ],
 )
 def test_requested_build_never_falls_back(tmp_path: Path, build: str, target: str, error: str) -> None:
@@ -206,7 +208,6 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     assert list_files(venv) == installed_files
 
 
-@pytest.mark.extended
 def test_documented_install_commands_work(venv: Path, tmp_path: Path) -> None:
     source = copy_source(tmp_path)
     blocks = re.findall(r"```sh\n(.*?)```", (source / "docs" / "install.md").read_text(), re.DOTALL)

@@ -23,11 +23,10 @@ from tests.peers.clients import FailingClients, require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SMOKE_MODULES: Final = (
-    *("test_definitions", "test_differential", "test_history", "test_management_api", "test_message_safety"),
-    *("test_rabbitmq_backups", "test_rabbitmq_dead_letters", "test_rabbitmq_tail", "test_rabbitmq_tasks"),
-    "test_rabbitmq_topology",
+    *("test_definitions", "test_differential", "test_message_safety", "test_rabbitmq_backups"),
+    *("test_rabbitmq_dead_letters", "test_rabbitmq_tail", "test_rabbitmq_tasks", "test_rabbitmq_topology"),
 )
-"""The modules whose RabbitMQ tests run in CI. Those of the others belong to the extended tier."""
+"""The modules whose tests run in CI. Those of the others belong to the extended tier."""
 SMOKE_TESTS: Final = (
     "TestOwnShovel::test_cut_connection",
     "TestOwnShovel::test_delete_after",
@@ -47,7 +46,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if here in item.path.parents:
             item.add_marker(pytest.mark.rabbitmq)
             is_smoke = item.path.stem in SMOKE_MODULES or item.nodeid.partition("[")[0].endswith(SMOKE_TESTS)
-            if not is_smoke and "embedded" not in item.name:
+            if not is_smoke:
                 item.add_marker(pytest.mark.extended)
 
 

@@ -125,7 +125,6 @@ def test_a_history_follows_the_bindings_of_its_queue(shop: Cluster, channel: Blo
     assert [message["exchange"] for message in page.messages] == ["amq.direct"]
 
 
-@pytest.mark.extended
 @ONE_RELEASE
 def test_replay_resumes_on_another_worker(
     shop: Cluster, channel: BlockingChannel, monkeypatch: pytest.MonkeyPatch

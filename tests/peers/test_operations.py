@@ -69,8 +69,6 @@ UNSUPPORTED: Final = {
     "4.2": UNSUPPORTED_BY_RABBITMQ,
 }
 """The operations that each cluster does not support. All others must succeed."""
-SLOW_KINDS: Final = {"add-node", "drill", "kill", "recovery", "restart", "verify"}
-"""CI skips these examples, because tests/cluster runs the same operations on the embedded cluster."""
 NODES: Final = {"embedded": 1, "3.10": 2, "4.2": 3}
 """RabbitMQ node counts. A quorum queue needs three replicas to survive the loss of one."""
 
@@ -89,7 +87,7 @@ def example(*kinds: str) -> Callable[[Example], Example]:
     return register
 
 
-@pytest.fixture(scope="module", params=["embedded", "4.2", pytest.param("3.10", marks=pytest.mark.extended)])
+@pytest.fixture(scope="module", params=["embedded", "4.2", "3.10"])
 def target_cluster(
     request: pytest.FixtureRequest,
     supervised: ClusterConfig,
@@ -776,11 +774,7 @@ def _create_trial(kind: str, name: str, options: dict[str, Any], port: int) -> T
     return Trial(kind, row, other, port)
 
 
-@pytest.mark.parametrize(
-    "kinds",
-    [pytest.param(kinds, marks=pytest.mark.extended if kinds[0] in SLOW_KINDS else ()) for kinds in EXAMPLES],
-    ids=" and ".join,
-)
+@pytest.mark.parametrize("kinds", EXAMPLES, ids=" and ".join)
 def test_operation_succeeds_or_is_unsupported(
     db: None, target_cluster: tuple[str, dict[str, Any], int], kinds: tuple[str, ...]
 ) -> None:

@@ -15,7 +15,7 @@ from tests.bench.load import MeasurementError
 from tests.bench.results import COMPILED, INTERPRETED
 from tests.bench.workloads import Limits, Trial, Workload, connect_traffic, fill
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.extended
 
 
 def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
@@ -30,7 +30,6 @@ def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
     assert (tmp_path / "img" / "bench-connections.svg").exists()
 
 
-@pytest.mark.extended
 def test_standby_rows_are_measured(tmp_path: Path) -> None:
     options = "--only standby --standby-scale 0.005 --runs 1 --seconds 0.3 --no-rabbitmq"
 
@@ -40,7 +39,6 @@ def test_standby_rows_are_measured(tmp_path: Path) -> None:
     assert all(stored[case.key].values(INTERPRETED, case.metric) for case in STANDBY)
 
 
-@pytest.mark.extended
 def test_mqtt_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mqtt, "IDLE_CONNECTIONS", 200)
     monkeypatch.setattr(mqtt, "SESSIONS", 200)

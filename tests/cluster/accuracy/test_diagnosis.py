@@ -27,6 +27,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.monitoring import OPERATOR, AlertHarness, create_channels
 from tests.notification_receivers import Mailbox, Webhook
 
+pytestmark = pytest.mark.extended
+
 API: Final = "/api/v1/clusters/local"
 BASELINE_SAMPLES: Final = 8
 RISE_FACTOR: Final = 6

@@ -27,6 +27,8 @@ from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess, is_listening
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
 
+pytestmark = pytest.mark.extended
+
 LOCAL_PASSWORD = "the local admin's password"
 UNVERIFIED = ssl._create_unverified_context()  # noqa: S323  the test certificate names no host
 BANNER = 'id="remote-guest"'
