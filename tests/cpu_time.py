@@ -122,8 +122,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         folders["/".join(nodeid.split("/")[:2])].append(nodeid)
 
     def print_row(nodeids: list[str], label: str) -> None:
-        times = (sum(seconds[nodeid] for nodeid in nodeids) for seconds in (cpu_s, elapsed_s))
-        terminalreporter.line("{:7.1f} s CPU {:7.1f} s elapsed  {}".format(*times, label))
+        cpu, elapsed = (sum(seconds[nodeid] for nodeid in nodeids) for seconds in (cpu_s, elapsed_s))
+        terminalreporter.line(f"{cpu:7.1f} s CPU {elapsed:7.1f} s elapsed  {label}")
 
     terminalreporter.section("time by folder")
     for folder, nodeids in sorted(folders.items()):

@@ -125,7 +125,7 @@ def test_interrupted_run_stops_its_processes_and_continues_later(runner: Runner)
     parts = traced("first"), hanging, traced("third")
     with ThreadPoolExecutor(1) as pool:
         interrupted = pool.submit(run, runner, *parts)
-        pid = int(until(lambda: pid_file.exists() and pid_file.read_text(), "the second part starts"))
+        pid = int(until(lambda: pid_file.read_text() if pid_file.exists() else "", "the second part starts"))
         runner.stopping.set()
     assert interrupted.result() == (False, ["first", "second"])
     with pytest.raises(ProcessLookupError):
