@@ -25,6 +25,7 @@ class ClientPod:
             "command": ["python", "-c", CLIENT.read_text(), "traffic", user, password, "/", "mqconsole"],
             "securityContext": {
                 "runAsNonRoot": True,
+                "runAsUser": 999,  # The image starts as root, like that of RabbitMQ.
                 "allowPrivilegeEscalation": False,
                 "capabilities": {"drop": ["ALL"]},
                 "seccompProfile": {"type": "RuntimeDefault"},
