@@ -108,12 +108,13 @@ CMD ["rabbitmq-server"]
 # Everything above is independent of the source code, so a rebuild reuses it.
 COPY --from=extensions /staging/ /
 COPY --from=wheel /staging/ /
+# Podman's cache compares these arguments only for a RUN instruction. Without one, it would reuse outdated labels.
+ARG VERSION
+ARG REVISION
 RUN python -c 'from brokers.embedded.engine.build_info import BUILD; assert BUILD == "compiled", BUILD'
 ENV RABBITMQ_HOME=/opt/rabbitmq
 # HOME is on the volume. Python would run code from there, also when the container starts as root.
 ENV PYTHONNOUSERSITE=1
-ARG VERSION
-ARG REVISION
 LABEL org.opencontainers.image.title="mqconsole" \
     org.opencontainers.image.description="A replicated AMQP 0-9-1 broker with an operations console" \
     org.opencontainers.image.licenses="Apache-2.0" \

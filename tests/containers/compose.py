@@ -27,7 +27,7 @@ def docker_api(podman: Podman) -> Iterator[str]:
     """Serve Docker's API, and yield the value for ``DOCKER_HOST``."""
     socket = podman.directory / "docker.sock"
     command = [*podman.command, "system", "service", "--time=0", f"unix://{socket}"]
-    with subprocess.Popen(command, env=podman.env) as service:
+    with subprocess.Popen(command, env=podman.env, cwd=podman.directory) as service:
         try:
             until_ready(socket.exists, "Podman serves Docker's API")
             yield f"unix://{socket}"

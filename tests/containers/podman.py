@@ -68,10 +68,11 @@ def execute(
     check: bool = True,
     stdin: str = "",
     timeout_s: float = WAIT_TIMEOUT_S,
+    cwd: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
     """Run ``command`` and capture its output. With ``check``, a failure raises an error with the output."""
     result = subprocess.run(
-        command, env=env, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False
+        command, cwd=cwd, env=env, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False
     )
     if check and result.returncode != 0:
         words = " ".join(map(str, command))
@@ -108,8 +109,10 @@ class Podman:
         self, *arguments: Argument, check: bool = True, stdin: str = "", timeout_s: float = WAIT_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
         """Run a Podman command, such as ``podman.run("volume", "rm", "data")``."""
+        # When a container runs out of memory, its monitor creates the file "oom" in the working directory.
+        command = [*self.command, *arguments]
         return execute(
-            [*self.command, *arguments], env=self.env, check=check, stdin=stdin, timeout_s=timeout_s
+            command, env=self.env, check=check, stdin=stdin, timeout_s=timeout_s, cwd=self.directory
         )
 
     def output(self, *arguments: Argument) -> str:
