@@ -24,6 +24,8 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
+REGRESSION_SEEDS = (61439554, 61439561, 61439570)
+"""Every seed that has failed. Never remove one."""
 
 
 @pytest.fixture(scope="module")
@@ -44,6 +46,11 @@ def runner(nodes: Cluster, rabbits: Callable[[Release], RabbitCluster]) -> Itera
 def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     mismatch = runner.find_unexplained(Generator(seed).program())
     assert mismatch is None, f"replay with DIFFERENTIAL={seed}:1; the shrunk program is:\n{mismatch}"
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_regression_seed_passes(runner: Runner, seed: int) -> None:
+    test_both_brokers_agree(runner, seed)
 
 
 @pytest.mark.extended

@@ -53,6 +53,12 @@ def _reports_properties_first(mismatch: Mismatch) -> bool:
     )
 
 
+def _reports_user_id_first(mismatch: Mismatch) -> bool:
+    return "user_id property" in _error(mismatch.ours) and bool(
+        re.search("invalid expiration|unacceptable_type_in_header", _error(mismatch.rabbitmq))
+    )
+
+
 def _counts_fewer_quorum_consumers(mismatch: Mismatch) -> bool:
     quorum_queues = {
         action.queue
@@ -85,6 +91,20 @@ def _accepts_missing_type(mismatch: Mismatch) -> bool:
     )
 
 
+def _accepts_type_after_missing_type(mismatch: Mismatch) -> bool:
+    *earlier, action = (step.action for step in mismatch.program)
+    return (
+        isinstance(action, m.QueueDeclare)
+        and any(
+            isinstance(other, m.QueueDeclare)
+            and other.queue == action.queue
+            and "x-queue-type" not in other.arguments
+            for other in earlier
+        )
+        and "received 'quorum' but current is 'classic'" in _error(mismatch.rabbitmq)
+    )
+
+
 def _removes_cc_from_dead_letters(mismatch: Mismatch) -> bool:
     def without_cc(item: m.Method | Message) -> m.Method | Message:
         if not isinstance(item, Message) or "x-death" not in (headers := item.properties.headers or {}):
@@ -111,6 +131,11 @@ DIFFERENCES = (
         "redeclare-without-type",
         _accepts_missing_type,
         [QUORUM_QUEUE, Step(1, m.QueueDeclare("q1", durable=True))],
+    ),
+    Difference(
+        "redeclare-with-type",
+        _accepts_type_after_missing_type,
+        [Step(1, m.QueueDeclare("q1", durable=True)), QUORUM_QUEUE],
     ),
     Difference(
         "inequivalent-argument-order",
@@ -162,6 +187,11 @@ DIFFERENCES = (
         "publish-error-order",
         _reports_properties_first,
         [Step(1, Publish(m.BasicPublish("missing"), BasicProperties(expiration="soon"), b""))],
+    ),
+    Difference(
+        "property-error-order",
+        _reports_user_id_first,
+        [Step(1, Publish(m.BasicPublish(), BasicProperties(expiration="soon", user_id="other"), b""))],
     ),
 )
 
