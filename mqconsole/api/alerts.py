@@ -104,7 +104,9 @@ class SilenceRequest(RequestSchema):
         strict=False,
         description=f"End time with a UTC offset, within the next {MAX_SUPPRESSION_DURATION.days} days.",
     )
-    rule: str | None = Field(default=None, description="Slug of an alert rule. By default, all rules match.")
+    rule: str | None = Field(
+        default=None, max_length=50, description="Slug of an alert rule. By default, all rules match."
+    )
     subject_type: Annotated[SubjectKind, Field(strict=False)] | Literal[""] = Field(
         default="", description="By default, all subject types match."
     )

@@ -141,8 +141,7 @@ SEEDED_PARTS: Final = (
     Part(
         "seeds-http",
         f"HTTP_FUZZ={{seed}}:2 {PYTEST} tests/cluster/fuzz/test_apis.py",
-        PRODUCT,
-        ("tests/cluster/fuzz/test_apis.py",),
+        (*PRODUCT, "tests/cluster/fuzz/test_apis.py"),
         batch_size=1,
     ),
 )

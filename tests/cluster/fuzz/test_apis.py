@@ -29,7 +29,10 @@ from tests.peers.management_scenario import READS, SETUP, SHOVEL, TEARDOWN, Step
 
 pytestmark = pytest.mark.extended
 
-SEED, ROUNDS = map(int, os.environ.get("HTTP_FUZZ", "0:2").split(":"))
+REGRESSION_SEEDS: Final = (61439551, 61439552)
+"""Every seed that has failed. Never remove one."""
+FIRST_SEED, ROUNDS = map(int, os.environ.get("HTTP_FUZZ", "0:0").split(":"))
+SEEDS: Final = range(FIRST_SEED, FIRST_SEED + ROUNDS) or REGRESSION_SEEDS
 MUTATIONS: Final = 8
 """The number of mutations of each request in a round."""
 MAX_GROWTH_BYTES: Final = 200 << 20
@@ -73,7 +76,7 @@ MESSAGE: Final = {
 def rounds(target: Target) -> Iterator[Random]:
     """Yield each round's generator. Afterward, remove the round's resources and check the processes."""
     baseline: dict[int, int] = {}
-    for number in range(SEED, SEED + ROUNDS):
+    for number in SEEDS:
         print(f"seed {number}")
         target.observe()
         yield Random(number)

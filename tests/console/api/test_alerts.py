@@ -96,6 +96,7 @@ def test_create_list_and_end_silence(api: Callable[..., ApiClient], row: Cluster
         {"ends": _ends(1000)}, {"ends": "9999-99-99T00:00:00Z"}, {"rule": "nosuch"}, {"rule": 3},
         {"subject_type": "x"}, {"subject_type": ["queue"]}, {"subject": 1},
         {"labels": ["a"]}, {"labels": {"a": 1}},
+        {"rule": "a\udcff"}, {"reason": "a\udcff"}, {"subject": "a\udcff"}, {"labels": {"a": "\udcff"}},
     ):  # fmt: skip
         assert client.post(f"{API_URL}/silences", {**body, **invalid}).status_code == 422, invalid
     created = client.post(f"{API_URL}/silences", body)

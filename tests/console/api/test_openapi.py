@@ -128,6 +128,7 @@ def test_validation_errors_do_not_repeat_secrets(api: Client) -> None:
     for url, body in (
         ("/api/v1/reauthenticate", {"password": secret}),
         ("/api/v1/reauthenticate", {"password": [secret]}),
+        ("/api/v1/reauthenticate", {"password": "canary\udcff"}),
         (
             f"{CLUSTER_URL}/operations",
             {"type": "set-broker-user", "params": {"user": "a", "password": secret}},
