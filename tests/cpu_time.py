@@ -90,7 +90,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """
     yield
     cpu_s = read_cpu_s() - item.stash[_PHASE_START_CPU_S]
-    if selected_tiers(item.config) != TIERS and (message := _check_limit(tier_of(item), cpu_s)):
+    # An xfail marker would report this failure as the expected one.
+    is_limited = selected_tiers(item.config) != TIERS and not item.get_closest_marker("xfail")
+    if is_limited and (message := _check_limit(tier_of(item), cpu_s)):
         pytest.fail(message, pytrace=False)
 
 

@@ -104,8 +104,11 @@ class SilenceRequest(RequestSchema):
         strict=False,
         description=f"End time with a UTC offset, within the next {MAX_SUPPRESSION_DURATION.days} days.",
     )
+    # With a length limit, Pydantic also rejects lone surrogates, which the database cannot compare.
     rule: str | None = Field(
-        default=None, max_length=50, description="Slug of an alert rule. By default, all rules match."
+        default=None,
+        max_length=MAX_RULE_SLUG_LENGTH,
+        description="Slug of an alert rule. By default, all rules match.",
     )
     subject_type: Annotated[SubjectKind, Field(strict=False)] | Literal[""] = Field(
         default="", description="By default, all subject types match."

@@ -7,7 +7,7 @@ from typing import Final
 from django.contrib.auth import authenticate
 from django.utils import timezone
 from ninja import Router
-from pydantic import Field, SecretStr
+from pydantic import Field, SecretStr, field_validator
 
 from mqconsole.accounts.models import ApiToken
 from mqconsole.api.base import ApiError, ApiRequest, BearerToken, RequestSchema, ResponseSchema
@@ -21,6 +21,14 @@ class ReauthenticationRequest(RequestSchema):
     password: SecretStr = Field(
         strict=False, min_length=1, max_length=MAX_PASSWORD_LENGTH, description="The token owner's password."
     )
+
+    @field_validator("password")
+    @classmethod
+    def _require_unicode(cls, password: SecretStr) -> SecretStr:
+        # Unlike a str with a length limit, a SecretStr accepts lone surrogates, which cannot be hashed.
+        if any("\ud800" <= character <= "\udfff" for character in password.get_secret_value()):
+            raise ValueError("The password is not valid Unicode. Send it as UTF-8.")
+        return password
 
 
 class ReauthenticationResult(ResponseSchema):

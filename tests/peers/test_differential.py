@@ -44,8 +44,9 @@ def runner(nodes: Cluster, rabbits: Callable[[Release], RabbitCluster]) -> Itera
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_both_brokers_agree(runner: Runner, seed: int) -> None:
+    print(f"replay with DIFFERENTIAL={seed}:1")  # pytest shows this after any failure.
     mismatch = runner.find_unexplained(Generator(seed).program())
-    assert mismatch is None, f"replay with DIFFERENTIAL={seed}:1; the shrunk program is:\n{mismatch}"
+    assert mismatch is None, f"the shrunk program is:\n{mismatch}"
 
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)

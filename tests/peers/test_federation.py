@@ -20,7 +20,6 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 MakeSite = Callable[[str], Site]
 Pair = tuple[Site, Site]
 OURS, RABBITMQ = "ours", "rabbitmq"
-# Tests with "embedded" in their name run in CI.
 ROLES = {"embedded": (OURS, OURS), "from-rabbitmq": (RABBITMQ, OURS), "to-rabbitmq": (OURS, RABBITMQ)}
 our_downstream = pytest.mark.parametrize("pair", ["embedded", "from-rabbitmq"], indirect=True)
 

@@ -140,9 +140,9 @@ SEEDED_PARTS: Final = (
     ),
     Part(
         "seeds-http",
-        f"HTTP_FUZZ={{seed}}:2 {PYTEST} tests/cluster/fuzz/test_apis.py",
+        f"HTTP_FUZZ={{seed}}:{{count}} {PYTEST} tests/cluster/fuzz/test_apis.py",
         (*PRODUCT, "tests/cluster/fuzz/test_apis.py"),
-        batch_size=1,
+        batch_size=2,
     ),
 )
 

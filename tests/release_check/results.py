@@ -90,12 +90,16 @@ class ResultStore:
     def save(self, part: Part, result: Result) -> None:
         _write_json(self.directory / f"{part.name}.json", result)
 
-    def load_failed_seeds(self, part: Part) -> dict[int, str]:
-        """Return the latest revision on which each seed has failed."""
-        path = self._seeds_dir / f"{part.name}.json"
-        return msgspec.json.decode(path.read_bytes(), type=dict[int, str]) if path.exists() else {}
+    def discard(self, part: Part) -> None:
+        (self.directory / f"{part.name}.json").unlink(missing_ok=True)
+        self.log_path(part).unlink(missing_ok=True)
 
-    def save_failed_seeds(self, part: Part, seeds: dict[int, str]) -> None:
+    def load_suspect_seeds(self, part: Part) -> dict[int, bool]:
+        """Return the seeds to repeat: True for one that has failed, and False for one whose outcome is unknown."""
+        path = self._seeds_dir / f"{part.name}.json"
+        return msgspec.json.decode(path.read_bytes(), type=dict[int, bool]) if path.exists() else {}
+
+    def save_suspect_seeds(self, part: Part, seeds: dict[int, bool]) -> None:
         _write_json(self._seeds_dir / f"{part.name}.json", seeds)
 
     def has_passed(self, part: Part, revision: str) -> bool:

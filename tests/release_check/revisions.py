@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import subprocess
 from pathlib import Path
 
@@ -32,3 +33,11 @@ def read_revision(root: Path) -> str:
             f"\0{name}\0".encode() + ((root / name).read_bytes() if (root / name).is_file() else b"\0")
         )
     return f"{commit}-dirty-{digest.hexdigest()[:6]}" if changed_files else commit
+
+
+def list_regression_seeds(root: Path) -> set[int]:
+    """Return the seeds in ``regression_seeds.toml`` and in each test file's ``REGRESSION_SEEDS``."""
+    pattern = re.compile(r"^(?:command = .*--seed (\d+)|REGRESSION_SEEDS\b.*= \(([^)]*))", re.MULTILINE)
+    files = (*root.glob("tests/**/regression_seeds.toml"), *root.glob("tests/**/*.py"))
+    matches = (match for file in files for match in pattern.findall(file.read_text(encoding="utf-8")))
+    return {int(seed) for match in matches for seed in re.findall(r"\d+", "".join(match))}

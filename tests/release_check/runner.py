@@ -18,8 +18,7 @@ from typing import Final
 
 from tests.release_check.parts import Part
 from tests.release_check.results import FAILED, PASSED, TIMED_OUT, Result, ResultStore
-from tests.release_check.revisions import read_revision
-from tests.sim.commands import load_regression_seeds
+from tests.release_check.revisions import list_regression_seeds, read_revision
 
 PART_TIMEOUT_S: Final = 20 * 60
 CLEANUP_TIMEOUT_S: Final = 60
@@ -49,7 +48,7 @@ class Runner:
         if self.stopping.is_set():
             raise Interrupted
         started, result = time.monotonic(), Result(read_revision(self.root))
-        self.store.log_path(part).write_bytes(b"")
+        self.store.discard(part)
         if part.batch_size:
             self._run_seeded(part, result, started)
         else:
@@ -62,30 +61,32 @@ class Runner:
 
     def _run_seeded(self, part: Part, result: Result, started: float) -> None:
         """Repeat the seeds that have failed, so that fresh ones hide no failure. Then run fresh ones."""
-        # The integration tier takes over a seed as soon as it is a regression seed.
-        regression_commands = {f"python -m {seed['command']}" for seed in load_regression_seeds()}
-        failed = {
-            seed: revision
-            for seed, revision in self.store.load_failed_seeds(part).items()
-            if part.format_command(seed) not in regression_commands
+        # A test takes over a seed as soon as the repository has it.
+        kept = list_regression_seeds(self.root)
+        suspects = {
+            seed: has_failed
+            for seed, has_failed in self.store.load_suspect_seeds(part).items()
+            if seed not in kept
         }
 
         def run_batch(seeds: range) -> None:
+            # If the run is interrupted, the next one repeats these seeds.
+            suspects.update({seed: suspects.get(seed, False) for seed in seeds})
+            self.store.save_suspect_seeds(part, suspects)
             output = self._execute(part, part.format_command(seeds[0], len(seeds)), result, started)
-            named = {int(seed) for listed in FAILED_SEEDS.findall(output or "") for seed in listed.split(",")}
+            named = re.findall(r"\d+", " ".join(FAILED_SEEDS.findall(output or "")))
             for seed in seeds:
-                if output is not None and (seed in named or named.isdisjoint(seeds)):
-                    failed[seed] = result.revision
-                    result.fail(f"seed {seed}: `{part.format_command(seed)}`", result.outcome)
-                elif failed.get(seed) == result.revision:
-                    result.fail(
-                        f"seed {seed} passed now, but has failed on this commit: `{part.format_command(seed)}`"
-                    )
-                else:
-                    failed.pop(seed, None)
-            self.store.save_failed_seeds(part, failed)
+                if output is not None and (len(seeds) == 1 or str(seed) in named):
+                    suspects[seed] = True
+                if suspects[seed]:
+                    state = "failed" if output is not None else "passes now, but is not yet a regression seed"
+                    result.failures.append(f"seed {seed} {state}: `{part.format_command(seed)}`")
+                    result.outcome = TIMED_OUT if result.outcome == TIMED_OUT else FAILED
+                elif output is None or named:
+                    del suspects[seed]
+            self.store.save_suspect_seeds(part, suspects)
 
-        for seed in list(failed):
+        for seed in list(suspects):
             if result.outcome != TIMED_OUT:
                 run_batch(range(seed, seed + 1))
         seed = self.first_seed

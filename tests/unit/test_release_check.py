@@ -13,7 +13,7 @@ from tests.release_check import runner as runner_module
 from tests.release_check.__main__ import run_parts
 from tests.release_check.parts import Part, list_parts, select_covering
 from tests.release_check.results import ResultStore
-from tests.release_check.revisions import list_changed_files, read_revision, run_git
+from tests.release_check.revisions import list_changed_files, list_regression_seeds, read_revision, run_git
 from tests.release_check.runner import Runner
 from tests.timeouts import until
 
@@ -146,40 +146,49 @@ def test_fresh_seeds_do_not_hide_a_failed_seed(runner: Runner) -> None:
     part = Part("seeds", f"echo {{seed}}+{{count}} >>../trace; {fails_seed_12}", (), batch_size=5)
     assert run(runner, part) == (False, ["10+5"])
     assert "| 10 to 14 | failed |" in runner.store.report_path.read_text()
-    assert "- seeds: seed 12: `echo 12+1 " in runner.store.report_path.read_text()
+    assert "- seeds: seed 12 failed: `echo 12+1 " in runner.store.report_path.read_text()
     runner.first_seed = 20
     assert run(runner, part) == (False, ["12+1", "20+5"])
     (runner.root.parent / "fixed").touch()
-    assert run(runner, part) == (False, ["12+1", "20+5"])
-    assert "seed 12 passed now, but has failed on this commit" in runner.store.report_path.read_text()
     commit_file(runner.root, "fix.py")
-    assert run(runner, part) == (True, ["12+1", "20+5"])
-    assert runner.store.load_failed_seeds(part) == {}
+    assert run(runner, part) == (False, ["12+1", "20+5"])
+    assert "seed 12 passes now, but is not yet a regression seed" in runner.store.report_path.read_text()
+    (runner.root / "tests").mkdir()
+    (runner.root / "tests" / "test_example.py").write_text("REGRESSION_SEEDS = (12,)")
+    assert run(runner, part) == (True, ["20+5"])
+    assert runner.store.load_suspect_seeds(part) == {}
 
 
-def test_failed_seed_survives_an_interruption(runner: Runner) -> None:
+def test_interruption_keeps_the_failed_and_unfinished_seeds_but_no_earlier_result(runner: Runner) -> None:
+    assert run(runner, Part("seeds", "true", (), batch_size=1))[0]
     part = Part("seeds", "test {seed} != 10 && exec sleep 1000", (), batch_size=1)
     runner.seed_duration_s = 1000
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(run, runner, part)
-        until(lambda: runner.store.load_failed_seeds(part), "the first seed fails")
+        pool.submit(run_parts, runner, [part], [part], jobs=1, repeat_seeded=True)
+        until(lambda: 11 in runner.store.load_suspect_seeds(part), "the second seed starts")
         runner.stopping.set()
-    assert list(runner.store.load_failed_seeds(part)) == [10]
+    assert runner.store.load_suspect_seeds(part) == {10: True, 11: False}
+    assert "Not passed" in runner.store.report_path.read_text()
+
+
+def test_batch_that_names_no_seed_is_repeated_seed_by_seed(runner: Runner) -> None:
+    part = Part("seeds", "echo {seed}+{count} >>../trace; test -e ../fixed", (), batch_size=2)
+    assert run(runner, part) == (False, ["10+2"])
+    (runner.root.parent / "fixed").touch()
+    runner.first_seed = 20
+    assert run(runner, part) == (True, ["10+1", "11+1", "20+2"])
 
 
 def test_no_seed_starts_after_the_time_limit(runner: Runner) -> None:
     part = Part("seeds", "exec sleep 1000", (), batch_size=100)
     runner.timeout_s = 0.05
-    runner.store.save_failed_seeds(part, {1: "earlier", 2: "earlier"})
+    runner.store.save_suspect_seeds(part, {1: False, 2: False})
     assert not run(runner, part)[0]
-    assert runner.store.load_failed_seeds(part) == {1: read_revision(runner.root), 2: "earlier"}
+    assert runner.store.load_suspect_seeds(part) == {1: True, 2: False}
 
 
-def test_regression_seed_is_not_repeated(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner_module, "load_regression_seeds", lambda: [{"command": "timeit -n 1 1/0"}])
-    part = Part("seeds", "python -m timeit -n 1 1/{seed}", (), batch_size=1)
-    runner.store.save_failed_seeds(part, {0: "earlier"})
-    assert run(runner, part)[0]
+def test_regression_seeds_are_read_from_the_repository() -> None:
+    assert list_regression_seeds(SOURCE_ROOT) >= {29, 500340, 61439552, 61439570}
 
 
 def test_missing_prerequisite_makes_a_part_incomplete(runner: Runner, tmp_path: Path) -> None:
