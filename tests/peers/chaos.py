@@ -36,7 +36,10 @@ from tests.timeouts import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.extended
 
-FIRST_SEED, _colon, SEED_COUNT = os.environ.get("CHAOS", "1:1").partition(":")
+REGRESSION_SEEDS: Final = (61439551,)
+"""Every seed that has failed. Never remove one."""
+FIRST_SEED, SEED_COUNT = map(int, os.environ.get("CHAOS", "0:0").split(":"))
+SEEDS: Final = range(FIRST_SEED, FIRST_SEED + SEED_COUNT) or REGRESSION_SEEDS
 NODES: Final = 3
 MESSAGES: Final = 2000
 OTHER_VHOST: Final = "away"
@@ -93,9 +96,9 @@ class Chaos:
         """Return a helper that declares and inspects the queue ``name``."""
         return Trial(name, self.row, self.plain, self._port, vhost=vhost)
 
-    def run_operation(self, kind: str, row: Cluster | None = None, **params: Any) -> Operation:
+    def run_operation(self, kind: str, **params: Any) -> Operation:
         """Start an operation as soon as its plan allows, and return it when it has finished."""
-        row, last_error = row or self.row, ""
+        row, last_error = self.row, ""
 
         def try_start() -> Operation | None:
             nonlocal last_error
@@ -175,11 +178,10 @@ def failover_scenario(chaos: Chaos) -> Iterator[None]:
     trial.declare()
     fill(trial)
     yield
-    for row in (chaos.row, chaos.plain):
-        operation = chaos.run_operation("failover", row, vhost=VHOST, name=trial.kind, target=None)
+    chaos.run_operation("failover", vhost=VHOST, name=trial.kind, target=None)
     yield
     assert sorted(message_numbers(trial)) == list(range(MESSAGES))
-    assert len(chaos.adapter.queue(*trial.queue).replicas) == NODES or "no copy on" in operation.error
+    assert len(chaos.adapter.queue(*trial.queue).replicas) == NODES
 
 
 def stream_restart_scenario(chaos: Chaos) -> Iterator[None]:
@@ -273,7 +275,7 @@ SCENARIOS: Final[tuple[Scenario, ...]] = (
 )
 
 
-@pytest.mark.parametrize("seed", range(int(FIRST_SEED), int(FIRST_SEED) + int(SEED_COUNT)))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_operations_finish_during_node_failures(
     db: None,
     thread: Executor,

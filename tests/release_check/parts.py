@@ -70,7 +70,8 @@ FOLDERS: Final = (
     ),
     Folder("packaging", ("packaging/*",), (*DEPLOYMENT, *DOCUMENTATION, ".github/*")),
     Folder("rabbitmq-operations", ("peers/test_operations.py",), PRODUCT),
-    Folder("rabbitmq", ("peers/test_*",), (*PRODUCT, *DOCUMENTATION), shards=8),
+    Folder("rabbitmq-faults", ("peers/chaos.py",), PRODUCT),
+    Folder("rabbitmq", ("peers/*",), (*PRODUCT, *DOCUMENTATION), shards=8),
     Folder("conformance", ("cluster/conformance/*",), PRODUCT),
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
@@ -122,8 +123,7 @@ SEEDED_PARTS: Final = (
     Part(
         "seeds-rabbitmq-faults",
         f"CHAOS={{seed}}:{{count}} {PYTEST} tests/peers/chaos.py",
-        PRODUCT,
-        ("tests/peers/chaos.py",),
+        (*PRODUCT, "tests/peers/chaos.py"),
         batch_size=1,
     ),
     Part(
@@ -159,9 +159,11 @@ def list_parts(root: Path = SOURCE_ROOT) -> list[Part]:
 
 def _split_tests(root: Path) -> Iterator[Part]:
     # The files of one directory stay adjacent, because they share fixtures.
-    paths = sorted(root.glob("tests/**/test_*.py"), key=lambda path: (path.parent, path.name))
-    seeded = {file for part in SEEDED_PARTS for file in part.test_files}
-    remaining = [file for path in paths if (file := str(path.relative_to(root))) not in seeded]
+    paths = sorted(
+        [*root.glob("tests/**/test_*.py"), root / "tests/peers/chaos.py"],
+        key=lambda path: (path.parent, path.name),
+    )
+    remaining = [str(path.relative_to(root)) for path in paths]
     for folder in FOLDERS:
         files = [file for file in remaining if _matches(file.removeprefix("tests/"), folder.patterns)]
         remaining = [file for file in remaining if file not in files]

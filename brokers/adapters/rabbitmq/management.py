@@ -213,6 +213,10 @@ def _error_reason(body: bytes) -> str:
     except (ValueError, RecursionError):
         return ""
     reason = document.get("reason") if isinstance(document, dict) and "error" in document else None
+    match reason:
+        # RabbitMQ 3.10 reports a failed import as an Erlang record, in which the text is a list of bytes.
+        case ["amqp_error", _, list(codes), _] if all(code in range(256) for code in codes):
+            reason = bytes(map(int, codes)).decode(errors="replace")
     if not isinstance(reason, str):
         return ""
     return "".join(char if char.isprintable() else " " for char in reason[:300])
