@@ -102,7 +102,10 @@ class ClientPlacement:
 @pytest.fixture(scope="package")
 def conformance_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("conformance") / "home") as cluster:
-        yield cluster.start()
+        cluster.start()
+        # The balancer would move the leaders that the tests place, and compete with their transfers.
+        cluster.control.call("set_automatic_balance", {"on": False})
+        yield cluster
 
 
 @pytest.fixture(scope="package")
