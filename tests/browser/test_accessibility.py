@@ -18,6 +18,8 @@ from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.clients import channel_on
 from tests.prerequisites import skip_loudly
 
+pytestmark = pytest.mark.extended
+
 DEAD_LETTER_COUNT: Final = 5
 CLUSTER: Final = "/clusters/local"
 VALUES: Final[dict[str, Any]] = {
@@ -126,7 +128,6 @@ def test_main_pages_are_accessible_in_both_themes(console: Console, context: Bro
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("_sample_data")
 @pytest.mark.parametrize("variant", ["wide, dark", "phone, light"])
 def test_every_page_is_accessible(console: Console, context: BrowserContext, variant: str) -> None:
@@ -168,7 +169,6 @@ def _open(page: Page, console: Console, crawled_page: CrawledPage) -> None:
     page.evaluate("for (const one of document.querySelectorAll('#sidebar, .topbar, #help')) one.remove()")
 
 
-@pytest.mark.extended
 def test_dialogs_are_accessible(console: Console, context: BrowserContext) -> None:
     with channel_on(console.cluster, "node1") as channel:
         channel.confirm_delivery()

@@ -19,6 +19,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
 from tests.timeouts import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 QUEUE = "orders"
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
 MAX_GROWTH_BYTES = 16 << 20

@@ -14,6 +14,8 @@ from brokers.embedded.supervisor.forced_recovery import invitation_reports
 from tests.cluster.machines import INVITATION_PREFIX, Machine, Machines, require_namespaces
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.extended
+
 PUBLISH_SCRIPT = """
 import pika, sys
 first, last = map(int, sys.argv[1:])
@@ -127,7 +129,6 @@ while Operation.objects.get(kind="purge-many").state != "paused":
 """
 
 
-@pytest.mark.extended
 def test_cluster_expands_to_three_machines_and_console_survives_loss_of_first(
     tmp_path: Path, migrated: Path
 ) -> None:

@@ -16,6 +16,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 from tests.operations import run_until_finished
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_queue_moves_there_and_back(
     db: None, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch

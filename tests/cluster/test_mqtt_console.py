@@ -29,7 +29,7 @@ from tests.cluster.test_stomp import Client as StompClient
 from tests.operations import run_to_success, run_until_finished
 from tests.timeouts import until
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.extended, pytest.mark.django_db]
 
 QUEUE: Final = get_replicated_queue("lamp")
 NEIGHBOR: Final = next(name for n in range(99) if get_replicated_queue(name := f"fan{n}") == QUEUE)
@@ -326,7 +326,6 @@ def test_switchover_keeps_sessions_and_retained_messages(start_site: Callable[[]
     assert_is_filled(standby)
 
 
-@pytest.mark.extended
 def test_backup_is_verified_and_promotion_is_rehearsed(
     site: Site, start_site: Callable[[], Site], settings: Any
 ) -> None:

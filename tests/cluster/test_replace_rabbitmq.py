@@ -10,8 +10,12 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.harness import free_base_port
+
+pytestmark = pytest.mark.extended
 
 DEFINITIONS = {
     "vhosts": [{"name": "shop"}],

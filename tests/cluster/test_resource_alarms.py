@@ -16,6 +16,8 @@ from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 from tests.prerequisites import require_program, skip_loudly
 
+pytestmark = pytest.mark.extended
+
 QUEUE = "pressed"
 
 
@@ -125,7 +127,6 @@ def test_queues_can_be_emptied_on_completely_full_disk(
         channel.basic_publish("", "taken", b"after")
 
 
-@pytest.mark.extended
 def test_all_dead_letters_arrive_on_full_disk(make_cluster: Callable[..., Cluster], small_disk: Path) -> None:
     cluster = make_cluster(home=small_disk / "home").start()
     port = cluster.node("node1").amqp
@@ -232,7 +233,6 @@ def test_alarm_blocks_only_publishing_connections(cluster: Cluster) -> None:
     )
 
 
-@pytest.mark.extended
 def test_consumer_that_does_not_read_causes_no_unbounded_memory_growth(cluster: Cluster) -> None:
     """The consumer has no prefetch limit, the messages are large, and its socket is never read."""
     size, count = 256 * 1024, 600
@@ -254,7 +254,6 @@ def test_consumer_that_does_not_read_causes_no_unbounded_memory_growth(cluster: 
         )
 
 
-@pytest.mark.extended
 def test_backlog_larger_than_memory_cache_is_served_from_disk(cluster: Cluster) -> None:
     size, count = 128 * 1024, 3200
     publisher = RawClient(cluster.node("node1").amqp)
@@ -283,7 +282,6 @@ def test_backlog_larger_than_memory_cache_is_served_from_disk(cluster: Cluster) 
     assert max(growth.values()) < 200 << 20, f"grew by {growth} while {size * count} bytes were consumed"
 
 
-@pytest.mark.extended
 def test_incomplete_messages_stay_within_memory_limit(
     make_cluster: Callable[..., Cluster],
 ) -> None:

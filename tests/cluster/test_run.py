@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx
 import pika
+import pytest
 
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control.client import ControlClient
@@ -19,6 +20,8 @@ from brokers.embedded.supervisor.home import HomeLock
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import RunProcess
 from tests.timeouts import WAIT_TIMEOUT_S, until
+
+pytestmark = pytest.mark.extended
 
 
 def assert_nothing_is_exposed(home: Path) -> None:

@@ -21,6 +21,8 @@ from tests.cluster.harness import Control
 from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
+pytestmark = pytest.mark.extended
+
 MAX_LAG_S = 5.0
 
 

@@ -11,20 +11,21 @@ from tests.sim.commands import run_module
 pytestmark = pytest.mark.integration
 
 simulate = partial(run_module, "tests.sim.system")
-SEEDS = [0, pytest.param(1, marks=pytest.mark.extended)]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(2))
 def test_no_confirmed_message_is_lost_under_faults(seed: int) -> None:
     simulate("--seed", str(seed), "--seconds", "10")
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 def test_pause_rate_limit_and_breaker_hold_under_faults(seed: int) -> None:
     simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20")
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(2))
 def test_message_groups_stay_in_order_under_faults(seed: int) -> None:
     simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20")
 

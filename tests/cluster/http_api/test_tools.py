@@ -19,6 +19,8 @@ from tests.cluster.management_api import running_api
 from tests.prerequisites import find_program, skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
 
+pytestmark = pytest.mark.extended
+
 LISTED_KINDS = (
     *("connections", "channels", "consumers", "exchanges", "queues", "bindings", "users", "vhosts"),
     *("permissions", "nodes", "parameters", "policies", "operator_policies", "vhost_limits"),

@@ -40,7 +40,7 @@ MISSING_PACKAGES: Final = [
     )
     if not found
 ]
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture(scope="module", autouse=True)
