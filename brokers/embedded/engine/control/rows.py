@@ -51,6 +51,8 @@ QueueState = Literal["running", "electing", "no-quorum", "fenced"]
 ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
 """``blocked``: publishing is paused by a resource alarm. ``flow``: it is briefly throttled by flow control."""
+OwnerKind = Literal["connection", "link", "queue", "publishes", "topology", "connections"]
+"""``publishes``, ``topology`` and ``connections`` (the fixed cost of all of them) exist once per virtual host."""
 QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
 """The actions of a client on a queue. ``left`` means that the client stopped consuming."""
 ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]
@@ -134,6 +136,29 @@ class BucketCounts:
 
 
 @dataclass(frozen=True, slots=True)
+class ResourceOwner:
+    """The memory or disk space that one owner uses on a node. See docs/isolation.md."""
+
+    kind: OwnerKind
+    vhost: str
+    """Empty for clients that have not logged in."""
+    name: str
+    """The name of the connection, link or queue. Empty for the kinds that exist once per virtual host."""
+    bytes: int
+    connection_id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Restriction:
+    """A queue, or a whole virtual host, whose publishers are blocked without a resource alarm."""
+
+    vhost: str
+    queue: str
+    """Empty for a virtual host that has reached its limit ``max-bytes``."""
+    resource: Literal["memory", "disk", "max-bytes"]
+
+
+@dataclass(frozen=True, slots=True)
 class Node:
     """A broker process. Fields that only the node itself can report are None while it is down."""
 
@@ -205,7 +230,7 @@ class Node:
     - Bytes: ``received``, ``sent``.
     - Events: ``get_empty``, ``connections_opened``, ``connections_closed``, ``channels`` (opened),
       ``channels_closed``, ``queues_declared``, ``queues_created``, ``queues_deleted``, ``logins``,
-      ``logins_failed``, ``syncs``.
+      ``logins_failed``, ``syncs``, ``evictions`` (connections and links that were closed to free memory).
     """
     queue_totals: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """Counters of the queue leaders on this node since it started, by queue type.
@@ -245,6 +270,15 @@ class Node:
     """Identifies the running kernel, which all containers on a machine share. Empty if unknown, like ``disk``."""
     disk: str = ""
     """The kernel's name of the disk that holds the node's log."""
+    memory_owners: tuple[ResourceOwner, ...] = ()
+    """The five largest owners of memory, largest first. ``disk_owners`` has the five largest replicas."""
+    disk_owners: tuple[ResourceOwner, ...] = ()
+    memory_by_vhost: Mapping[str, int] = field(default_factory=dict)
+    """The bytes of memory of all owners. The key is empty for clients that have not logged in."""
+    stored_by_vhost: Mapping[str, int] = field(default_factory=dict)
+    """The message bytes in the queues that this node leads. ``max-bytes`` limits the sum of all nodes."""
+    restrictions: tuple[Restriction, ...] = ()
+    """Up to 20 of the restrictions that this node imposes, largest owner first."""
 
     @property
     def status(self) -> NodeStatus:
