@@ -102,8 +102,8 @@ class Broker(Section):
     MQ_HEARTBEAT = Variable(integer(0, 65_535), 60)
     """Heartbeat timeout in seconds that is proposed to clients; 0 proposes none"""
     MQ_FRAME_MAX = Variable(integer(4096, 1 << 20), 128 << 10)
-    MQ_MAX_MESSAGE_SIZE = Variable(integer(1, 128 << 20), 128 << 20)
-    """Max size in bytes"""
+    MQ_MAX_MESSAGE_SIZE = Variable(integer(1, 128 << 20), None, "16 to 128 MiB")
+    """Max size in bytes. The default is an eighth of the node's memory limit, within that range."""
     MQ_CHANNEL_MAX = Variable(integer(0, 65_535), 2047)
     """Max channels per connection; 0 for no limit"""
     MQ_MAX_CONNECTIONS = Variable(integer(0), None, "up to 25000")

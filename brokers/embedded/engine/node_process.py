@@ -17,7 +17,7 @@ from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core.amqp.connection import Connection
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import PublishFlowControl, TimeSlice
 from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
@@ -106,6 +106,7 @@ from brokers.embedded.engine.node.queues.scrub import Scrub
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase, Scheduler
+from brokers.embedded.engine.node.shares import Shares
 from brokers.embedded.engine.node.site_guard import SiteGuard
 from brokers.embedded.engine.storage.errors import LogFull
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
@@ -253,7 +254,6 @@ class Node:
         time_slice = TimeSlice(time.monotonic)
         scheduler.add_work_source(lambda: time_slice.deferred_count)
         flow = PublishFlowControl(lambda: self.lease.is_valid() and not self.guard.is_lag_exceeded())
-        input_memory = InputMemory()
         revocation = Revocation(self.metadata, time_slice, connections)
         self.sockets = ClientSockets(scheduler)
         self.queues: Queues = Queues(
@@ -265,14 +265,8 @@ class Node:
         )
         self.isolation = Isolation(cluster, connections)
         self.lost_nodes = LostNodes(cluster, self.queues, self.isolation)
-        self.alarms: Alarms = Alarms(
-            cluster,
-            self.queues,
-            flow,
-            input_memory,
-            max_message_size=listener_config.connection.max_message_size,
-            exempt_bytes=lambda: self.backpressure.exempt_bytes,
-        )
+        self.shares = Shares(cluster, self.queues, listener_config)
+        self.alarms = Alarms(cluster, self.queues, flow, self.shares)
         self.backpressure = QueueBackpressure(cluster, self.queues, self.alarms, connections)
         self.replies = DirectReplies(
             self.local.me.id,
@@ -287,7 +281,7 @@ class Node:
             self.isolation,
             self.backpressure,
             self.replies,
-            ClientControls(connections, flow, input_memory, time_slice, revocation),
+            ClientControls(connections, flow, self.shares, time_slice, revocation),
             self._credentials.console_passwords,
             listener_config.oauth,
             listener_config.http_backend,
@@ -323,7 +317,9 @@ class Node:
         self.snapshots = Snapshots(self.replication, self.queues, self.metadata)
         scheduler.on_tick(
             Phase.MAINTENANCE,
-            lambda: self.snapshots.check(scheduler.now(), is_disk_low=DISK in self.alarms.active),
+            lambda: self.snapshots.check(
+                scheduler.now(), is_disk_low=DISK in self.alarms.active or self.shares.is_disk_low
+            ),
         )
         self.compaction = Compaction(log, scheduler.loop)
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.compaction.check(scheduler.now()))

@@ -50,9 +50,9 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
     "core.session.compactor": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 2)},
     "core.session.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
     "core.session.expiry_and_limits": {
-        "MAX_DEAD_LETTERS_IN_FLIGHT": (1024, 2),
         "MAX_DROPS_PER_ITERATION": (16_384, 2),
     },
+    "node.queues.forwarder": {"MAX_IN_FLIGHT_BYTES": (8192 * KIB, 16 * KIB)},
     "core.session.copies": {
         "MAX_COPIES_PER_STEP": (1024, 1, 3),
         "MAX_UNCOMMITTED_BYTES": (4096 * KIB, 1, 4 * KIB),

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
 import msgspec
 
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
+from brokers.embedded.engine.core.accounting import OwnerKind
 from brokers.embedded.engine.core.histograms import Measure
 
 ConsumerActivity = Literal["idle", "working", "slow", "stuck", "waiting", "unknown"]
@@ -51,8 +52,6 @@ QueueState = Literal["running", "electing", "no-quorum", "fenced"]
 ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
 """``blocked``: publishing is paused by a resource alarm. ``flow``: it is briefly throttled by flow control."""
-OwnerKind = Literal["connection", "link", "queue", "publishes", "topology", "connections"]
-"""``publishes``, ``topology`` and ``connections`` (the fixed cost of all of them) exist once per virtual host."""
 QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
 """The actions of a client on a queue. ``left`` means that the client stopped consuming."""
 ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]

@@ -16,6 +16,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from brokers.embedded.engine.core.accounting import Owner
     from brokers.embedded.engine.core.amqp.errors import AmqpError
     from brokers.embedded.engine.core.amqp.methods import Method, QueueBind
     from brokers.embedded.engine.core.amqp.routes import RouteCache
@@ -112,6 +113,8 @@ class ClientConnection(Hashable, Protocol):
     is_direct: bool
     """True for a connection without a socket that serves a request of the management API."""
     counts: Counts
+    owner: Owner
+    """Is charged with the connection's memory."""
     routes: RouteCache
     """The targets that the client has published to. The broker fills and clears this cache."""
     checked_header: bytes
@@ -134,7 +137,7 @@ class ClientConnection(Hashable, Protocol):
         """The identity whose permissions apply."""
 
     def restrict(self, *, is_throttled: bool, reason: str) -> None:
-        """Stop or resume reading the client's input. A nonempty ``reason`` is reported to the client."""
+        """Block or allow the client's next publish. A nonempty ``reason`` is reported to the client."""
 
     def may_impersonate(self) -> bool:
         """Return whether the client may name another user as the sender of a message."""

@@ -11,6 +11,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
+from brokers.embedded.engine.core.accounting import ResourceAccount
+
 FULL_SIZE_LIMIT_BYTES: Final = 512 << 20
 MIN_LIMIT_BYTES: Final = 32 << 20
 """An idle node needs more than this. Sizes are not reduced further, so that no buffer has the size 0."""
@@ -30,6 +32,13 @@ class MemoryBudget:
         self._size_factor = min(1.0, max(limit_bytes, MIN_LIMIT_BYTES) / FULL_SIZE_LIMIT_BYTES)
         self._cache_scale = 1.0
         self._caches: list[Callable[[float], None]] = []
+        self._pools: list[CachePool] = []
+        self.account = ResourceAccount()
+        """The memory that clients cause, other than caches. ``node.shares`` sets its capacity."""
+
+    @property
+    def pooled_bytes(self) -> int:
+        return sum([pool.used_bytes for pool in self._pools])
 
     def scale_buffer(self, full_size: int) -> int:
         """Return the size of a buffer on this node."""
@@ -44,6 +53,7 @@ class MemoryBudget:
         """Create a ``CachePool`` of up to ``full_bytes``, which shrinks when the node's memory is low."""
         pool = CachePool(full_bytes)
         self.add_cache(pool.resize)
+        self._pools.append(pool)
         return pool
 
     def adjust(self, used_bytes: int) -> bool:

@@ -26,6 +26,7 @@ from brokers.embedded.engine.management.peer_reports import Reports
 from brokers.embedded.engine.management.queue_stats import Measurement, QueueRows, leaderless_row
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.addresses import client_address
+from brokers.embedded.engine.node.shares import SharesReport
 
 
 class TimeBudget:
@@ -198,6 +199,9 @@ class ClusterRows(Component):
         if "measurements" in report:
             with self.budget.work():
                 self._queue_rows.add_measurements(validate(report["measurements"], list[Measurement]))
+            return
+        if "shares" in report:
+            self._broker.shares.on_peer_report(node, validate(report["shares"], SharesReport))
             return
         if "failover" in report:
             replica = self._queues.replicas.get(report["failover"])

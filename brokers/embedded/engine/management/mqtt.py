@@ -205,7 +205,7 @@ class MqttApi(ManagementApi):
 
     async def do_copy_retained(self, command: api.CopyRetained, queue: LeaderQueue) -> int:
         index, publisher, count = await self._await_index(queue), ConfirmedPublisher(self._queues), 0
-        size, backlog = 0, self._queues.publish_backlog
+        size = 0
         for subscription in command.subscriptions:
             recipient = build_recipient([subscription], messages.IS_RETAINED_COPY)
             async for _, route, header, body in self._read_retained(queue, index, subscription.topic_filter):
@@ -214,12 +214,12 @@ class MqttApi(ManagementApi):
                 publisher.publish(count, (target,), route, header, bytes(body), is_copy=True)
                 count += 1
                 size += len(header) + len(body)
-                while publisher.in_flight_bytes > MAX_IN_FLIGHT_BYTES:
+                while publisher.in_flight and not publisher.has_room(command.vhost):
                     await publisher.wait()
                 if size <= MAX_IN_FLIGHT_BYTES:
                     continue
                 # Waiting would not help, because the client gets none of the copies before its SUBACK.
-                if target.home is not None and backlog.is_memory_low:
+                if target.home is not None and self._queues.link(target).publishes.restriction:
                     raise conflict(
                         "the cluster is low on memory; use a persistent session or a narrower filter"
                     )

@@ -6,11 +6,16 @@ import os
 import resource
 import time
 from collections import Counter
+from heapq import nlargest
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.rows import NodeState, Row, row_of
+from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.catch_up import CatchUp
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.disk_scan import DiskScan
     from brokers.embedded.engine.node.queues.repairs import Repairs
 
+MAX_LISTED_OWNERS, MAX_LISTED_RESTRICTIONS = 5, 20
 FILE_COUNT_INTERVAL_S = 10.0
 """Interval between counts of the open files, which are slow with many clients."""
 
@@ -72,8 +78,8 @@ class UsageMeter(Component):
         replicas = list(self._queues.replicas.values())
         parts = {
             "log": stats.cached_bytes + stats.queued_bytes,
-            "publishes": self._queues.publish_backlog.bytes,
-            "unfinished": self._broker.memory.used,
+            "publishes": self._queues.publish_backlog.size,
+            "unfinished": sum(connection.memory for connection in self._broker.connections),
             "outgoing": sum(socket.unsent_bytes for socket in self._sockets.by_connection.values()),
             "transient": sum(
                 replica.state.bytes for replica in replicas if isinstance(replica, TransientReplica)
@@ -98,7 +104,7 @@ class UsageMeter(Component):
             syncs=stats.syncs,
             leaders=sum(replica.leader is not None for replica in replicas),
             replicas=len(replicas),
-            uncommitted=self._queues.publish_backlog.bytes,
+            uncommitted=self._queues.publish_backlog.size,
             peers={
                 other.name: round(now - self._directory.last_contact(other.id), 2)
                 if other.id in self._peers.links
@@ -148,6 +154,7 @@ class Statistics(Component):
         transient_count = len(self._metadata.state.transient_queues_on(self._local.me.id))
         clients = [connection for connection in self._broker.connections if connection.vhost != CONSOLE_VHOST]
         channels = [channel for connection in clients for channel in connection.channels.values()]
+        shares = self._broker.shares
         certificate_days = (
             None
             if self._listener_config.tls is None
@@ -202,6 +209,17 @@ class Statistics(Component):
             ),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
+            memory_owners=_list_largest_owners(shares.memory),
+            disk_owners=_list_largest_owners(shares.disk),
+            memory_by_vhost={
+                name: usage.size
+                for name, usage in shares.memory.vhosts.items()
+                if usage.size and name != CONSOLE_VHOST
+            },
+            stored_by_vhost={
+                name: size for name, size in shares.stored.items() if size and name != CONSOLE_VHOST
+            },
+            restrictions=msgspec.to_builtins(tuple(shares.list_restrictions(MAX_LISTED_RESTRICTIONS))),
             **self.usage.metrics(),
         )
         return {**row, "clock": time.time(), "disk_waits": self._disks.local_latency}
@@ -214,6 +232,7 @@ class Statistics(Component):
             "logins_failed": broker.logins.failed
             + (broker.token_logins.failed if broker.token_logins else 0),
             "syncs": syncs,
+            "evictions": broker.memory.eviction_count,
         }
 
     def on_peer_report(self, row: Row) -> None:
@@ -259,6 +278,22 @@ class Statistics(Component):
                 users[connection.user] += 1
                 channels[connection.user] += len(connection.channels)
         return {"vhosts": vhosts, "users": users, "user_channels": channels}
+
+
+def _list_largest_owners(account: ResourceAccount) -> tuple[Any, ...]:
+    usages = nlargest(MAX_LISTED_OWNERS, account.vhosts.values(), key=attrgetter("size"))
+    owners = (owner for usage in usages if usage.name != CONSOLE_VHOST for owner in usage.list_owners())
+    return tuple(
+        row_of(
+            rows.ResourceOwner,
+            kind=owner.kind,
+            vhost=owner.usage.name,
+            name=owner.name,
+            bytes=owner.size,
+            connection_id=owner.id if isinstance(owner.id, str) else "",
+        )
+        for owner in nlargest(MAX_LISTED_OWNERS, owners, key=attrgetter("size"))
+    )
 
 
 def _exchange_label(vhost: str, name: str) -> str:

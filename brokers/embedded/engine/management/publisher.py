@@ -22,10 +22,13 @@ class ConfirmedPublisher:
         self.rejected: set[int] = set()
         self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=False)
         self.in_flight = self._forwarder.in_flight
-        """The position and size of each message that is neither confirmed nor rejected, by ascending tag."""
-        self.in_flight_bytes = 0
+        """The position of each message that is neither confirmed nor rejected, by ascending tag."""
         self.changed = asyncio.Event()
         self._queues = queues
+
+    def has_room(self, vhost: str) -> bool:
+        """Return whether another message may be published to ``vhost`` now. Only polling detects every change."""
+        return self._forwarder.has_room(self._queues.get_backlog(vhost))
 
     def publish(
         self,
@@ -37,10 +40,8 @@ class ConfirmedPublisher:
         *,
         is_copy: bool = False,
     ) -> None:
-        size = len(header) + len(body)
-        self.in_flight_bytes += size
         links = [self._queues.link(queue) for queue in targets]
-        self._forwarder.forward((position, size), links, route, header, body, is_copy=is_copy)
+        self._forwarder.forward(position, links, route, header, body, is_copy=is_copy)
 
     def select_receiving(
         self, targets: tuple[QueueInfo, ...], route: bytes, header: bytes
@@ -53,7 +54,7 @@ class ConfirmedPublisher:
 
     def first_unconfirmed(self, default: int) -> int:
         """Return the lowest position that is in flight or was rejected, or ``default`` if there is none."""
-        oldest = [position for position, _size in islice(self.in_flight.values(), 1)]
+        oldest = islice(self.in_flight.values(), 1)
         return min([*oldest, *self.rejected], default=default)
 
     async def wait(self) -> None:
@@ -66,14 +67,10 @@ class ConfirmedPublisher:
         while self.in_flight:
             await self.wait()
 
-    def _on_confirmed(self, messages: list[tuple[int, int]]) -> None:
-        self.confirmed += len(messages)
-        self._on_answered(messages)
+    def _on_confirmed(self, positions: list[int]) -> None:
+        self.confirmed += len(positions)
+        self.changed.set()
 
-    def _on_rejected(self, messages: list[tuple[int, int]]) -> None:
-        self.rejected.update(position for position, _ in messages)
-        self._on_answered(messages)
-
-    def _on_answered(self, messages: list[tuple[int, int]]) -> None:
-        self.in_flight_bytes -= sum(size for _, size in messages)
+    def _on_rejected(self, positions: list[int]) -> None:
+        self.rejected.update(positions)
         self.changed.set()

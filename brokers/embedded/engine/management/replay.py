@@ -92,9 +92,6 @@ class RetentionLeaseApi(ManagementApi):
         replica.hold(first, self._scheduler.now() + seconds, owner)
 
 
-MAX_IN_FLIGHT_MESSAGES = 1000
-MAX_IN_FLIGHT_BYTES = 8 << 20
-"""The limits on unconfirmed messages."""
 UNPOLLED_TIMEOUT_S = 60.0
 """A job stops if its status is not requested for this long, because its initiator is gone or has paused it."""
 POLL_INTERVAL_S = 0.25
@@ -281,16 +278,13 @@ class ReplayJob(Component):
         publisher = self._publisher
         due = started_at + sent / self._rate if self._rate else started_at
         while not self._should_stop:
-            self.waiting = self._alarms.blocked
+            self.waiting = self._broker.flow.get_reason(self._destination.vhost)
             if self.waiting or not self._queues.can_route():
                 await asyncio.sleep(POLL_INTERVAL_S)
             elif (ahead := due - self._scheduler.now()) > 0:
                 await asyncio.sleep(min(ahead, POLL_INTERVAL_S))
-            elif (
-                len(publisher.in_flight) >= MAX_IN_FLIGHT_MESSAGES
-                or publisher.in_flight_bytes >= MAX_IN_FLIGHT_BYTES
-            ):
-                await publisher.wait()
+            elif not publisher.has_room(self._destination.vhost):
+                await (publisher.wait() if publisher.in_flight else asyncio.sleep(POLL_INTERVAL_S))
             else:
                 return
 

@@ -1,4 +1,6 @@
-"""Resource alarms: publishers are blocked while this node or a peer is low on memory or disk space.
+"""Resource alarms: all publishers are blocked while this node or a peer is low on memory or disk space.
+
+They are the last resort. ``shares`` first restricts the largest owners.
 
 Clients that only consume, acknowledge or delete are not blocked, so they can clear the alarm. See
 ``core/amqp/limits.py``.
@@ -10,7 +12,6 @@ import ctypes
 import gc
 import logging
 import os
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.node.cluster.peers import REPLY
@@ -19,9 +20,10 @@ from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
+    from brokers.embedded.engine.core.amqp.limits import PublishFlowControl
     from brokers.embedded.engine.node.layers import ClusterLayer
     from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.shares import Shares
 
 DISK_FREE_LIMIT_SEGMENTS = 4
 """Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
@@ -34,13 +36,8 @@ DISK_RESERVE_FRACTION = 0.25
 """Fraction of the disk limit that even in-flight publishes and dead letters may not use."""
 HYSTERESIS_FACTOR = 0.9
 """Hysteresis: an alarm clears only when the value is on the safe side of its limit by this factor."""
-INPUT_MEMORY_FRACTION = 0.25
-"""Fraction of the memory limit for partly received messages and open transactions.
-
-One message of the maximum size always fits, except during a memory alarm.
-"""
 THROTTLE_ABOVE_BYTES = 16 << 20
-"""Publishers are throttled, without an alarm, above this many uncommitted bytes.
+"""Above this many uncommitted bytes, the virtual hosts with the most are throttled, without an alarm.
 
 A larger backlog on a slow disk would add latency for all clients.
 """
@@ -70,14 +67,7 @@ class Alarms:
     """Monitors memory, disk space, uncommitted publishes and event loop delay."""
 
     def __init__(
-        self,
-        cluster: ClusterLayer,
-        queues: Queues,
-        flow: PublishFlowControl,
-        input_memory: InputMemory,
-        *,
-        max_message_size: int,
-        exempt_bytes: Callable[[], int],
+        self, cluster: ClusterLayer, queues: Queues, flow: PublishFlowControl, shares: Shares
     ) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
@@ -88,9 +78,8 @@ class Alarms:
         self._guard = cluster.guard
         self._queues = queues
         self._flow = flow
-        self._input_memory = input_memory
-        self._exempt_bytes = exempt_bytes
-        self._max_message_size = max_message_size
+        self._shares = shares
+        shares.idle_bytes = resident_bytes()
         nodes = sum(1 for other in self._local.config.nodes if other.host == self._local.me.host)
         self._nodes_per_disk = nodes
         """The number of replicas of one message that may be written to the same disk."""
@@ -99,13 +88,15 @@ class Alarms:
         self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
         self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
         self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
+        self._max_excess_bytes = limits.max_excess_bytes
+        queues.publish_backlog.window_bytes = 2 * self.throttle_bytes
+        queues.publish_backlog.on_full = lambda vhost: flow.vhosts.setdefault(vhost, "")
         self._next_gc_at = 0.0
         self.active: frozenset[str] = frozenset()
         """The alarms of this node."""
         self._peer_alarms: dict[int, frozenset[str]] = {}
         self._disk_headroom: dict[int, float] = {}
         """Disk bytes available for in-flight publishes, by node."""
-        self._is_throttling = False
         self._lease_valid_at = 0.0
         self.blocked = ""
         """The reason why publishers are blocked. Empty if they are not blocked or only throttled."""
@@ -132,23 +123,36 @@ class Alarms:
             self.blocked = reason
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
         load, peers = self._queues.publish_backlog, self._peers
-        uncommitted = load.bytes - self._exempt_bytes()
-        load.blocked, load.is_memory_low = DISK in self._cluster_alarms, MEMORY in self._cluster_alarms
-        self._is_throttling = (
-            uncommitted > (self._resume_bytes if self._is_throttling else self.throttle_bytes)
-            or load.allowance <= 0
-            or any(peers.is_backlogged(node, REPLY) for node in peers.links)
-        )
-        if self.blocked or self._is_throttling or not self._lease.is_valid():
+        load.blocked = DISK in self._cluster_alarms
+        self._flow.hold_vhosts(dict.fromkeys(self._find_throttled(), "") | self._shares.blocked_vhosts)
+        is_throttling = load.allowance <= 0 or any(peers.is_backlogged(node, REPLY) for node in peers.links)
+        if self.blocked or is_throttling or not self._lease.is_valid():
             self._flow.hold(self.blocked)
         else:
             self._flow.release(RESUME_BATCH_SIZE)
+        self._flow.admit_messages(self._scheduler.running_time())
+
+    def _find_throttled(self) -> list[str]:
+        """Return the virtual hosts that have more than an equal part of too large a backlog."""
+        backlogs = self._queues.publish_backlog.vhosts.items()
+        sizes = {
+            name: item.size - item.exempt_bytes for name, item in backlogs if item.size > item.exempt_bytes
+        }
+        total = sum(sizes.values())
+        return [
+            name
+            for name, size in sizes.items()
+            if min(total, size * len(sizes))
+            > (self._resume_bytes if name in self._flow.vhosts else self.throttle_bytes)
+        ]
 
     def check(self) -> None:
         """Raise and clear this node's alarms. Called about twice a second."""
         log = self._replication.log
         alarms = set()
         limit = self.memory_limit * (HYSTERESIS_FACTOR if MEMORY in self.active else 1)
+        # ``shares`` keeps the largest virtual host from growing, so its memory is no reason to block the others.
+        limit += min(self._max_excess_bytes, self._shares.largest_vhost_bytes)
         memory, free = self._reclaim_memory(limit), log.free_bytes()
         if memory > limit:
             alarms.add(MEMORY)
@@ -167,11 +171,11 @@ class Alarms:
         log.set_disk_headroom(0 if DISK in self._cluster_alarms else free - self.disk_limit)
         self._disk_headroom[self._local.me.id] = free - DISK_RESERVE_FRACTION * self.disk_limit
         self._allocate_disk_headroom()
+        disk_room = None if DISK in self._cluster_alarms else (free - self.disk_limit) // self._nodes_per_disk
+        self._shares.set_memory_capacity(memory, has_alarm=MEMORY in alarms)
+        self._shares.set_disk_capacity(disk_room, self.disk_limit // self._nodes_per_disk)
+        self._shares.check()
         self.tick()
-        input_memory = self._input_memory
-        largest = 0 if MEMORY in alarms else self._max_message_size + (1 << 20)
-        input_memory.limit = max(int(self.memory_limit * INPUT_MEMORY_FRACTION), largest)
-        input_memory.enforce_limit(self._scheduler.running_time())
 
     def _reclaim_memory(self, alarm_bytes: float) -> int:
         """Free memory if it is low, and return the resident size.

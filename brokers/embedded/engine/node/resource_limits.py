@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
+from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES
 from brokers.environment import env
 
 MEMORY_HIGH_WATERMARK: Final = 0.4
@@ -19,6 +20,8 @@ It leaves a margin, because a node exceeds its limit before its publishers have 
 """
 MIN_HIGH_WATERMARK: Final = 0.25
 """Lower bound of the watermark. A limit below an idle node's memory would block publishers permanently."""
+RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
+"""RabbitMQ's default, which even the smallest node accepts."""
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
 
@@ -31,6 +34,8 @@ class ResourceLimits:
 
     memory_bytes: int
     disk_free_bytes: int
+    max_excess_bytes: int = 0
+    """The memory above ``memory_bytes`` that one restricted virtual host may cause without an alarm."""
 
     @classmethod
     def from_environment(cls, local_nodes: int, default_disk_free_bytes: int) -> ResourceLimits:
@@ -40,10 +45,14 @@ class ResourceLimits:
         machine_limit = _or_default(env.MQ_MACHINE_MEMORY_LIMIT, int(total * watermark))
         disk_ratio = env.MQ_DISK_FREE_RATIO
         disk_limit = default_disk_free_bytes if disk_ratio is None else int(total * disk_ratio)
-        return cls(
-            _or_default(env.MQ_MEMORY_LIMIT, machine_limit // local_nodes),
-            _or_default(env.MQ_DISK_FREE_LIMIT, disk_limit),
-        )
+        limit = _or_default(env.MQ_MEMORY_LIMIT, machine_limit // local_nodes)
+        spare = (total - env.MQ_RESERVED_MEMORY) // local_nodes - limit
+        return cls(limit, _or_default(env.MQ_DISK_FREE_LIMIT, disk_limit), max(0, min(limit, spare) // 2))
+
+    @property
+    def max_message_bytes(self) -> int:
+        """The default of ``MQ_MAX_MESSAGE_SIZE``. A message in transit needs memory for about three copies."""
+        return min(MAX_MESSAGE_BYTES, max(RABBITMQ_MAX_MESSAGE_BYTES, self.memory_bytes // 8))
 
 
 def _or_default(value: Number | None, default: Number) -> Number:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any
 
+from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionSettings
@@ -13,7 +14,7 @@ from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
 from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import PublishFlowControl, TimeSlice
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
 
@@ -72,7 +73,7 @@ class RecordingBroker:
 
     def __init__(self) -> None:
         self.flow = PublishFlowControl()
-        self.memory = InputMemory()
+        self.memory = ResourceAccount()
         self.time = 0.0
         self.cost = 0.0
         """Seconds of the time slice that each publish consumes."""
@@ -126,6 +127,8 @@ class RecordingBroker:
 
     def open(self, connection: Connection, vhost: str, done: Callable[[AmqpError | None], None]) -> None:
         self.calls.append(("open", vhost))
+        if vhost == "/":
+            connection.on_admitted(vhost)
         self._reply_or_hold(lambda: done(None if vhost == "/" else vhost_not_found(vhost)))
 
     def resolve(self, channel: Channel, route: bytes) -> RecordingBroker:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, content_frames, method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
@@ -22,11 +22,11 @@ from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
 from brokers.embedded.engine.node.pacing import Turnstile
 
 
-def receive(data: bytes, turnstile: Turnstile, has_alarm: Callable[[], bool] = bool) -> Client:
+def receive(data: bytes, turnstile: Turnstile, owner: Owner | None = None) -> Client:
     reader = asyncio.StreamReader()
     reader.feed_data(data)
     reader.feed_eof()
-    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), turnstile, has_alarm)
+    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), turnstile, owner)
 
 
 def test_remote_texts_have_no_password_or_control_character() -> None:
@@ -58,20 +58,22 @@ def test_floods_are_processed_in_separate_iterations() -> None:
     asyncio.run(run())
 
 
-def test_a_large_message_waits_for_the_end_of_a_memory_alarm() -> None:
+def test_a_large_message_waits_until_it_fits_in_the_share_of_the_link() -> None:
     async def run() -> None:
-        body, has_alarm = bytes(2 << 20), Mock(return_value=True)
+        body, account = bytes(2 << 20), ResourceAccount(2 << 20)
         method = method_frame(1, m.BasicReturn(312, "", "", ""))[7:-1]
         frames = content_frames(1, method, encode_header(BasicProperties(), len(body)), body, FRAME_MAX)
-        client = receive(b"".join(frames), Turnstile(), has_alarm)
+        client = receive(b"".join(frames), Turnstile(), account.create_owner("/", "link"))
         client.on_message = on_message = Mock()
         for _ in range(100):
             await asyncio.sleep(0)
         on_message.assert_not_called()
-        has_alarm.return_value = False
+        assert client.is_awaiting_memory
+        account.capacity = 4 << 20
         with pytest.raises(LinkError, match="closed"):
             await client.wait_for_failure()
         on_message.assert_called_once()
+        assert account.used == 0
 
     asyncio.run(run())
 

@@ -18,9 +18,6 @@ from brokers.embedded.engine.core.mqtt import client, messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
 from brokers.embedded.engine.core.routing import router
 from brokers.embedded.engine.core.session import copies
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
-from brokers.embedded.engine.core.session.messages import Published
 from brokers.embedded.engine.node.mqtt.sessions import MAX_COMMAND_WEIGHT, weigh
 from tests.sim.system.mqtt.codec import Codec, Packet, Type
 from tests.unit.engine.amqp.recording import route
@@ -138,24 +135,6 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
     connection = node.connect()
     assert send(node, connection, CODEC.connect("c", False, 60, 10, None))[0].reason == Reason.SUCCESS
     assert deferrals.call_count >= 4
-
-
-def test_a_large_fan_out_to_a_transient_queue_pauses_in_a_memory_alarm(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(copies, "MAX_UNCOMMITTED_BYTES", 2500)
-    node, load, sink = Node(), PublishBacklog(), Mock()
-    connect(node, *(f"$share/{number}/a" for number in range(80)))
-    link = QueueLink(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
-    link.publishes.copier = copies.Copier(link, Mock(vhost="/", home=1), node.metadata)
-    load.is_memory_low = True
-    link.publishes.add(sink, 1, route("amq.topic", "a"), messages.to_header(1, {}, {}, 1000, 0), bytes(1000))
-    for load.is_memory_low in (True, False):
-        for _ in range(20):
-            link.flush()
-            link.receive(1, Published(1, link.publishes.serial))
-        assert sink.on_acked.called != load.is_memory_low
-    assert load.bytes == 0
 
 
 def test_the_largest_properties_fit_in_an_amqp_frame() -> None:

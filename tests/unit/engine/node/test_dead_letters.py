@@ -8,6 +8,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
@@ -17,6 +18,7 @@ from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
 from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
 from brokers.embedded.engine.node.queues.fences import Fences
 from brokers.embedded.engine.node.queues.taps import ExchangeTaps
@@ -52,5 +54,7 @@ def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
         return cast(QueueLink, MagicMock())
 
     guard = Fences(1, lambda group, error: pytest.fail(repr(error))).guard
-    DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(leader)
+    DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(
+        leader, PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))
+    )
     assert reached == [DELAY_QUEUE]

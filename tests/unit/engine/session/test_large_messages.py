@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.peer_stream import Content, Inbox, Outbox
 from brokers.embedded.engine.core.queue.entries import EntryMessages, split_view
@@ -52,7 +53,7 @@ def transmit(parts: Content) -> tuple[bytes, bytes]:
 def test_large_message_is_copied_at_most_once_per_hop() -> None:
     sent: list[m.Message] = []
     link = QueueLink(
-        *(1, "q", 7, PublishBacklog()),
+        *(1, "q", 7, PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))),
         send=lambda node, message: sent.append(message),
         mark=lambda link: None,
         congested=lambda consumer: False,

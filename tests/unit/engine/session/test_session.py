@@ -14,6 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import Delivery, Outcome
 from brokers.embedded.engine.core.queue import entries
@@ -100,7 +101,7 @@ class World:
             GROUP,
             "q",
             1000 + node,
-            PublishBacklog(),
+            PublishBacklog().get_vhost(ResourceAccount().get_usage("/")),
             send=lambda to, message: self.wire.append((node, to, message)),
             mark=lambda link: None,
             congested=lambda consumer: False,

@@ -69,7 +69,7 @@ class PublishAssembler:
         """True if the message has CC or BCC keys, or needs its header rewritten (see ``accept_header``)."""
         self.is_complete = False
         self.size = ITEM_OVERHEAD_BYTES + len(payload)
-        """The memory in bytes that is accounted to this message."""
+        """The memory in bytes that is accounted to this message, including the body that has yet to arrive."""
         self._remaining_bytes = 0
         self._body = BytesIO()
 
@@ -78,17 +78,19 @@ class PublishAssembler:
         return self._body.getvalue()
 
     def add(self, kind: int, payload: bytes) -> int:
-        """Add the next frame and return its size in bytes. Raise ``AmqpError`` if it is invalid."""
+        """Add the next frame, and return by how much ``size`` has grown. Raise ``AmqpError`` if it is invalid."""
+        added_bytes = 0
         try:
             if self.header:
                 self._add_body(kind, payload)
             else:
                 self._add_header(kind, payload)
+                added_bytes = len(payload) + self._remaining_bytes
         except AmqpError as exc:
             raise exc.during(*PUBLISH_IDS) from None
         self.is_complete = not self._remaining_bytes
-        self.size += len(payload)
-        return len(payload)
+        self.size += added_bytes
+        return added_bytes
 
     def _add_header(self, kind: int, payload: bytes) -> None:
         expected = f"expected content header for class {CLASS_BASIC}, got"

@@ -226,7 +226,7 @@ class Channel:
             self._assembly = None
 
     def _account_memory(self, delta_bytes: int) -> None:
-        self.connection.broker.memory.account(self.connection, delta_bytes)
+        self.connection.memory += delta_bytes
 
     def _resolve_target(self, route: bytes, header: bytes, is_special: bool) -> Target:
         if is_special:
@@ -348,7 +348,8 @@ class Channel:
         for consumer in started:
             events.consumer_stopped(consumer)
         events.channel_closed(self, len(started))
-        self.consumers.clear()
+        for tag in list(self.consumers):
+            self.forget_consumer(tag)
         self.connection.broker.release(self, list(holders))
 
     # Outgoing frames.
@@ -507,8 +508,17 @@ class Channel:
             if consumer.buffered:
                 consumer.return_unsent([delivery[0] for delivery in consumer.buffered])
 
+    def add_consumer(self, consumer: Consumer) -> None:
+        self.consumers[consumer.tag] = consumer
+        self.connection.state_bytes += consumer.size
+        self.connection.owner.usage.consumer_count += 1
+
+    def forget_consumer(self, tag: str) -> None:
+        self.connection.state_bytes -= self.consumers.pop(tag).size
+        self.connection.owner.usage.consumer_count -= 1
+
     def remove_consumer(self, consumer: Consumer) -> None:
-        del self.consumers[consumer.tag]
+        self.forget_consumer(consumer.tag)
         if consumer.has_started:
             self.connection.broker.events.consumer_stopped(consumer)
         consumer.is_active = False

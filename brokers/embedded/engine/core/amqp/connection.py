@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, measure_table
 from brokers.embedded.engine.core.amqp import constants as c
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
@@ -25,7 +26,15 @@ from brokers.embedded.engine.core.amqp.frames import (
     method_frame,
     unknown_frame,
 )
-from brokers.embedded.engine.core.amqp.limits import TIME_SLICE_S
+from brokers.embedded.engine.core.amqp.limits import (
+    CHANNEL_BYTES,
+    CONNECTION_BYTES,
+    INCLUDED_STATE_BYTES,
+    LARGE_BYTES,
+    TIME_SLICE_S,
+    TLS_BYTES,
+    UNACKED_BYTES,
+)
 from brokers.embedded.engine.core.amqp.routes import RouteCache
 from brokers.embedded.engine.core.amqp.scanner import scan
 from brokers.embedded.engine.core.client import Counts
@@ -127,6 +136,10 @@ class Connection:
         """Called outside ``receive`` when there is output, the connection has closed, or reading can resume."""
         self.report_error: Callable[[Exception], None] = _reraise
         """Called with any internal error that occurs while serving this client."""
+        self.count_buffered: Callable[[], int] = int
+        """Returns the bytes that the driver holds for this connection."""
+        self.abort: Callable[[], None] = _noop
+        """Makes the driver discard its buffers and close the socket at once."""
         self.state = ConnectionState.HEADER
         self.reason = ""
         """Why the connection ended, for the log."""
@@ -168,12 +181,24 @@ class Connection:
         self.is_blocked = False
         """True if the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
         self.is_throttled = False
-        """True if the socket is not read because the client has published to a congested queue."""
+        """True if the client has published to a congested queue. Its next publish is then blocked."""
         self.queue_alarm = ""
         """The reason why a queue that the client has published to accepts no messages, or an empty string."""
         self._has_sent_blocked = False
         self.memory = 0
-        """Bytes of unfinished input held for this connection (see ``InputMemory``)."""
+        """Bytes of message data held for this connection, such as partial messages and open transactions."""
+        self.state_bytes = 0
+        """The memory of its channels, consumers, client properties and the deliveries that MQTT holds back."""
+        self.fixed_bytes = CONNECTION_BYTES + (TLS_BYTES if tls else 0)
+        self.owner = broker.memory.create_owner(BEFORE_LOGIN, "connection", peer)
+        """Is charged with all of the connection's memory by ``update_memory``."""
+        self._buffered_bytes = self._unacked_bytes = 0
+        self._awaited_bytes = 0
+        """The size of the next message while it waits for memory."""
+        self._reserved_bytes = 0
+        """The size of a large packet that is being read."""
+        self._is_admitted = False
+        """True if the message that has waited for memory may proceed."""
         self._backlog_bytes = 0
         self._read_buffer = ReadBuffer()
         self._ignores_input = False
@@ -238,8 +263,7 @@ class Connection:
     @property
     def is_paused(self) -> bool:
         """True if the socket's owner should stop reading from the socket for now."""
-        is_throttled = self.is_throttled and self.state is ConnectionState.RUNNING
-        return self.is_stalled or is_throttled or self._backlog_bytes > self.settings.max_backlog_bytes
+        return self.is_stalled or self._backlog_bytes > self.settings.max_backlog_bytes
 
     @property
     def has_waiting_input(self) -> bool:
@@ -266,6 +290,82 @@ class Connection:
         finally:
             self._is_receiving = False
             self._suppress_wake = bool(self.out)
+        self.update_memory(self._buffered_bytes)
+
+    def update_memory(self, buffered_bytes: int) -> None:
+        """Charge ``owner``, given the result of ``count_buffered``. This can close any connection."""
+        self._buffered_bytes = buffered_bytes
+        size = self._measure()
+        if size != self.owner.size:
+            self.owner.evict = self._evict
+            self.owner.resize_and_evict(size)
+
+    def _measure(self) -> int:
+        size = self.memory + max(self._read_buffer.size, self._reserved_bytes) + self._buffered_bytes
+        if self.is_released:
+            return size
+        if self.owner.usage.name == BEFORE_LOGIN:
+            return size + self.fixed_bytes
+        return size + max(0, self.state_bytes + self._unacked_bytes - INCLUDED_STATE_BYTES)
+
+    def on_admitted(self, vhost: str) -> None:
+        """Charge the connection to ``vhost`` from now on. The broker charges ``fixed_bytes``."""
+        self.release_memory()
+        self.owner = self.broker.memory.create_owner(vhost, "connection", self.peer)
+        self.state_bytes += measure_table(self.client_properties)
+
+    def release_memory(self) -> None:
+        """Stop charging ``owner``, and break the reference cycle with it."""
+        self.owner.resize(0)
+        self.owner.evict = bool
+
+    def _evict(self) -> bool:
+        charged_bytes, self._buffered_bytes = self.owner.size, self.count_buffered()
+        self.owner.resize(self._measure())
+        if self.owner.size < charged_bytes:
+            return False  # A socket does not report that it has written its buffer.
+        error = errors.resource_error(
+            f"the connection {self.owner.describe_excess()}; read and acknowledge deliveries sooner, or use "
+            "smaller messages and transactions, and fewer channels and consumers"
+        )
+        can_report = self.is_running and not self._buffered_bytes
+        self.call_isolated(self.fail, error)
+        if not can_report:
+            self.end(self.reason or str(error))
+            self.out.clear()
+            self.abort()
+            self._buffered_bytes = 0
+        self.owner.resize(self._measure())
+        return True
+
+    @property
+    def is_over_share(self) -> bool:
+        """True if the client has to read or acknowledge its deliveries before it gets more."""
+        return self._buffered_bytes + self._unacked_bytes > LARGE_BYTES and self.owner.is_over_share()
+
+    def admit_message(self, size: int) -> bool:
+        """Return whether to read a large message now. If not, the input waits until there is memory for it.
+
+        A connection that holds other messages does not wait, because it could be waiting for itself.
+        """
+        is_admitted, self._is_admitted = self._is_admitted, False
+        if is_admitted or self.memory > LARGE_BYTES or not self.owner.is_over_share(size):
+            return True
+        self._awaited_bytes, self.is_stalled = size, True
+        self.broker.flow.await_memory(self)
+        return False
+
+    def resume_message(self, *, is_forced: bool) -> bool:
+        """Continue with the message that waits for memory, if it fits now. Return whether the wait has ended."""
+        if self.is_closed:
+            return True
+        if not (is_forced or self.is_released) and self.owner.is_over_share(self._awaited_bytes):
+            return False
+        self._is_admitted, self.is_stalled = True, False
+        self._reserved_bytes = self._awaited_bytes  # The input may have to wait for a time slice.
+        self.resume_input()
+        self.update_memory(self._buffered_bytes)
+        return True
 
     def take_output(self) -> list[bytes | memoryview]:
         """Remove and return the buffers to write to the socket."""
@@ -283,6 +383,8 @@ class Connection:
         the client has not read yet, or 0 while the socket is writable.
         """
         self.now = now
+        if self.counts.deliver:
+            self._unacked_bytes = UNACKED_BYTES * sum([len(item.unacked) for item in self.channels.values()])
         drained = self.counts.sent - buffered_bytes
         if not buffered_bytes or drained > self._drained_bytes:
             self._drained_bytes, self._drained_at = drained, now
@@ -371,12 +473,11 @@ class Connection:
         if (is_throttled, reason) != (self.is_throttled, self.queue_alarm):
             self.is_throttled, self.queue_alarm = is_throttled, reason
             self.notify_blocked()
-            self._notify()
 
     @property
     def alarm(self) -> str:
         """Why this connection's publishes are blocked. Empty if they are not, or only for brief flow control."""
-        return (self.broker.flow.alarm if self.is_blocked else "") or self.queue_alarm
+        return (self.broker.flow.get_reason(self.vhost) if self.is_blocked else "") or self.queue_alarm
 
     def notify_blocked(self) -> None:
         """Send ``connection.blocked`` or ``connection.unblocked`` on a change, if the client supports them."""
@@ -425,7 +526,7 @@ class Connection:
         self.close_if_pending()
         time_slice.served.add(self)
         self._input_started_at = time_slice.clock()
-        buf = self._read_buffer.take()
+        buf, self._reserved_bytes = self._read_buffer.take(), 0
         if self.state is _HEADER:
             buf = self._protocol_header(buf)
         if not buf:
@@ -439,6 +540,9 @@ class Connection:
             return
         if consumed < len(buf) and not self.is_closed:
             self._read_buffer.put_back(buf[consumed:], needed)
+            # An MQTT packet has a whole body. An AMQP frame is part of a message that is already admitted.
+            if needed > LARGE_BYTES and self.client_id is not None and self.admit_message(needed):
+                self._reserved_bytes = needed
 
     def _scan(self, buf: bytes) -> tuple[int, int]:
         return scan(self, buf)
@@ -502,6 +606,7 @@ class Connection:
         if (error := self.broker.admit_channel(self)) is not None:
             raise error.during(m.ChannelOpen.class_id, m.ChannelOpen.method_id)
         channel = self.channels[number] = Channel(self, number)
+        self.state_bytes += CHANNEL_BYTES
         self.broker.events.channel_opened(channel)
         self.counts.channels += 1
         self.write(method_frame(number, m.ChannelOpenOk()))
@@ -514,13 +619,14 @@ class Connection:
         """Remove a channel after its close handshake has completed."""
         if self.channels.get(channel.number) is channel:
             del self.channels[channel.number]
+            self.state_bytes -= CHANNEL_BYTES
             self.counts.sequenced += channel.sequenced
 
     def account_backlog(self, delta_bytes: int) -> None:
         """Adjust the size of the frames that are queued on channels that wait for the broker."""
         was_paused = self.is_paused
         self._backlog_bytes += delta_bytes
-        self.broker.memory.account(self, delta_bytes)
+        self.memory += delta_bytes
         if was_paused and not self.is_paused:
             self._notify()
 
@@ -637,6 +743,8 @@ class Connection:
         self._release()
         self.state = ConnectionState.CLOSED
         self._read_buffer.clear()
+        self._reserved_bytes = 0
+        self.owner.resize(self._buffered_bytes)
         self._notify()
 
     def _release(self) -> None:

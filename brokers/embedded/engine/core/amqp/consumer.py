@@ -6,8 +6,10 @@ import struct
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from brokers.embedded.engine.core.accounting import measure_table
 from brokers.embedded.engine.core.amqp.constants import FRAME_BODY, FRAME_HEADER, FRAME_METHOD, FRAME_OVERHEAD
 from brokers.embedded.engine.core.amqp.frames import END, FRAME, content_frames
+from brokers.embedded.engine.core.amqp.limits import CONSUMER_BYTES
 from brokers.embedded.engine.core.client import Outcome
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ class Consumer:
         self.no_ack = no_ack
         self.exclusive = exclusive
         self.arguments: Table = arguments or {}
+        self.size = CONSUMER_BYTES + (measure_table(arguments) if arguments else 0)
         self.prefetch = self.own_prefetch = prefetch
         self.is_get_holder = is_get_holder
         self.unsettled = 0

@@ -197,14 +197,14 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
         prefetch=channel.prefetch,
     )
     consumer.prefetch = channel.shared_prefetch.effective_prefetch(consumer)
-    channel.consumers[tag] = consumer
+    channel.add_consumer(consumer)
     finish = channel.begin_wait()
 
     def done(reply: m.Method | AmqpError | None) -> None:
         if not finish():
             return
         if isinstance(reply, AmqpError):
-            del channel.consumers[tag]
+            channel.forget_consumer(tag)
             channel.connection.handle_error(reply.during(method.class_id, method.method_id), channel)
         else:
             if not method.nowait:

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
-from itertools import islice
 from typing import TYPE_CHECKING, Final
-
-from brokers.embedded.engine.core.amqp.errors import resource_error
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
@@ -97,10 +94,9 @@ class TimeSlice:
 
 
 class PublishFlowControl:
-    """Blocks publishing on all connections of a node.
+    """Blocks publishing on all connections of a node, or on those of some virtual hosts.
 
-    As in RabbitMQ, while ``is_blocking`` is set, a connection runs until its next publish, and then all of
-    its input waits.
+    As in RabbitMQ, a connection runs until its next publish, and then its input waits.
     """
 
     def __init__(self, can_route: Callable[[], bool] = lambda: True) -> None:
@@ -110,86 +106,94 @@ class PublishFlowControl:
         Checked for every read, because the topology lease can expire between two ticks.
         """
         self.is_blocking = False
+        """True while all virtual hosts are blocked."""
         self.alarm = ""
         """The reason sent in ``connection.blocked``.
 
         Empty for brief flow control, which is not reported to clients.
         """
-        self._waiting: dict[Connection, None] = {}
+        self.vhosts: dict[str, str] = {}
+        """The virtual hosts that are blocked separately, each with a reason like ``alarm``."""
+        self._waiting: dict[str, dict[Connection, None]] = {}
+        self._awaiting_memory: dict[str, deque[Connection]] = {}
+        self._admitted_at: dict[str, float] = {}
+        """When a connection in ``_awaiting_memory`` last continued, by virtual host."""
+
+    def blocks(self, vhost: str) -> bool:
+        return self.is_blocking or vhost in self.vhosts
+
+    def get_reason(self, vhost: str) -> str:
+        """Return why a virtual host's publishers are blocked. Empty if they are not, or only briefly."""
+        return self.alarm or self.vhosts.get(vhost, "")
 
     def hold(self, alarm: str) -> None:
-        """Start blocking publishes."""
+        """Start blocking all publishes."""
         self.is_blocking = True
         if alarm != self.alarm:
             self.alarm = alarm
-            for connection in self._waiting:
-                connection.notify_blocked()
+            for vhost in self._waiting:
+                self._notify(vhost)
+
+    def hold_vhosts(self, reasons: dict[str, str]) -> None:
+        """Replace the virtual hosts that are blocked separately."""
+        previous, self.vhosts = self.vhosts, reasons
+        for vhost, reason in reasons.items():
+            if reason != previous.get(vhost, "") and vhost in self._waiting:
+                self._notify(vhost)
+
+    def _notify(self, vhost: str) -> None:
+        for connection in self._waiting[vhost]:
+            connection.notify_blocked()
 
     def release(self, max_connections: int) -> None:
-        """Stop blocking and resume up to ``max_connections`` connections. Call repeatedly until none is waiting."""
-        self.is_blocking = False
-        self.alarm = ""
-        for connection in list(islice(self._waiting, max_connections)):
-            connection.unblock()
+        """End ``hold``, and resume up to ``max_connections`` of each virtual host. Call this repeatedly."""
+        had_alarm, self.is_blocking, self.alarm = bool(self.alarm), False, ""
+        for vhost, waiting in list(self._waiting.items()):
+            if vhost not in self.vhosts:
+                resumable = [connection for connection in waiting if not connection.is_throttled]
+                for connection in resumable[:max_connections]:
+                    connection.unblock()
+            elif had_alarm:
+                self._notify(vhost)
 
     def join(self, connection: Connection) -> None:
         """Register a blocked connection."""
-        self._waiting[connection] = None
+        self._waiting.setdefault(connection.vhost, {})[connection] = None
 
     def leave(self, connection: Connection) -> None:
         """Unregister a connection that was unblocked or closed."""
-        self._waiting.pop(connection, None)
+        waiting = self._waiting.get(connection.vhost)
+        if waiting is not None:
+            waiting.pop(connection, None)
+            if not waiting:
+                del self._waiting[connection.vhost]
+
+    def await_memory(self, connection: Connection) -> None:
+        """Register a connection that has announced a message for which there is no room."""
+        self._awaiting_memory.setdefault(connection.vhost, deque()).append(connection)
+
+    def admit_messages(self, now: float) -> None:
+        """Resume the connections whose messages fit now, in order. Call this periodically."""
+        for vhost, waiting in list(self._awaiting_memory.items()):
+            is_overdue = now - self._admitted_at.setdefault(vhost, now) >= MEMORY_WAIT_S
+            while waiting and waiting[0].resume_message(is_forced=is_overdue):
+                waiting.popleft()
+                self._admitted_at[vhost], is_overdue = now, False
+            if not waiting:
+                del self._awaiting_memory[vhost], self._admitted_at[vhost]
 
 
+MEMORY_WAIT_S: Final = 5.0
+"""If no waiting message has fit for this long, the first one proceeds, and the largest connection is closed."""
 ITEM_OVERHEAD_BYTES: Final = 500
 """The estimated memory overhead of one buffered message or frame."""
-
-
-class InputMemory:
-    """Node-wide accounting of partial messages, open transactions and frames queued on busy channels.
-
-    Only the client can release this memory, so it has its own limit and must not be able to sustain a memory
-    alarm.
-    """
-
-    def __init__(self, limit: int = 1 << 30) -> None:
-        self.limit = limit
-        self.used = 0
-        self._holding_since: dict[Connection, float] = {}
-        """The time since which each connection has continuously held memory."""
-
-    def account(self, connection: Connection, delta_bytes: int) -> None:
-        """Adjust the memory held for ``connection`` by ``delta_bytes``.
-
-        Raise ``AmqpError`` 506 if the limit is exceeded and this connection is the one to close.
-        """
-        self.used += delta_bytes
-        connection.memory += delta_bytes
-        if connection.memory:
-            self._holding_since.setdefault(connection, connection.now)
-        else:
-            self._holding_since.pop(connection, None)
-        if delta_bytes > 0:
-            self.enforce_limit(connection.now, connection)
-
-    def enforce_limit(self, now: float, current: Connection | None = None) -> None:
-        """While usage exceeds ``limit``, close the connection with the highest product of bytes and holding time.
-
-        That spares both a client that is just sending a large message and one with a small forgotten
-        transaction. If the connection to close is ``current``, raise ``AmqpError`` instead.
-        """
-        while self.used > self.limit:
-            victim = max(
-                self._holding_since,
-                key=lambda candidate: (
-                    candidate.memory * (now - self._holding_since[candidate]),
-                    candidate.memory,
-                ),
-            )
-            error = resource_error(
-                f"unfinished messages and transactions take more than {self.limit} octets of this node's memory, "
-                f"{victim.memory} of them on this connection"
-            )
-            if victim is current:
-                raise error
-            victim.fail(error)
+CONNECTION_BYTES: Final = 10_000
+"""The memory of an idle connection, including ``INCLUDED_STATE_BYTES``."""
+TLS_BYTES: Final = 50_000
+CHANNEL_BYTES: Final = 1700
+CONSUMER_BYTES: Final = 2400
+UNACKED_BYTES: Final = 200
+INCLUDED_STATE_BYTES: Final = 6000
+"""Enough for the client properties, one channel and one consumer. Such a connection is never evicted."""
+LARGE_BYTES: Final = 256 << 10
+"""A larger message waits for memory before it is read, and a connection with less memory is never paused."""

@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from brokers.embedded.engine.core.accounting import ResourceAccount
     from brokers.embedded.engine.core.amqp.channel import Channel
     from brokers.embedded.engine.core.amqp.connection import Connection
     from brokers.embedded.engine.core.amqp.consumer import Consumer
     from brokers.embedded.engine.core.amqp.errors import AmqpError
-    from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+    from brokers.embedded.engine.core.amqp.limits import PublishFlowControl, TimeSlice
     from brokers.embedded.engine.core.amqp.methods import BasicConsume, BasicGet, Method
     from brokers.embedded.engine.core.client import CompletionCallback, ReplyCallback, Target
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -115,7 +116,7 @@ class Broker(Protocol):
     """The services that a node provides to its AMQP connections."""
 
     flow: PublishFlowControl
-    memory: InputMemory
+    memory: ResourceAccount
     slice: TimeSlice
 
     @property

@@ -15,6 +15,7 @@ from brokers.embedded.engine.core.amqp.assembly import PUBLISH, accept_header
 from brokers.embedded.engine.core.amqp.constants import FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_METHOD
 from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending
 from brokers.embedded.engine.core.amqp.frames import FRAME, frame_too_large, invalid_frame_end
+from brokers.embedded.engine.core.amqp.limits import LARGE_BYTES
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, check_route
 from brokers.embedded.engine.core.client import Outcome
 
@@ -55,7 +56,7 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
     )
     flow = connection.broker.flow
     is_stale = not flow.can_route()
-    is_blocking = flow.is_blocking or is_stale
+    is_blocking = flow.is_blocking or is_stale or connection.is_throttled or connection.vhost in flow.vhosts
     fast_publish_key = _NO_METHOD if is_blocking else _PUBLISH
     clock, deadline = connection.broker.slice.clock, connection.broker.slice.end
     number = 0
@@ -150,6 +151,8 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
                                             )
                                             acking_consumer = None
                                         connection.handle_error(exc.during(*PUBLISH_IDS), channel)
+                                    if connection.is_throttled:
+                                        is_blocking, fast_publish_key = True, _NO_METHOD
                                     if clock() < deadline:
                                         continue
                                     connection.defer_input()
@@ -178,9 +181,15 @@ def scan(connection: Connection, buf: bytes) -> tuple[int, int]:
             routes_messages = (
                 method_key == _PUBLISH or kind in _CONTENT or (is_stale and method_key == _TX_COMMIT)
             )
-            if is_blocking and routes_messages and connection.is_channel_open(payload_number):
-                connection.block()
-                return pos, 0
+            if routes_messages and connection.is_channel_open(payload_number):
+                if is_blocking or connection.is_throttled:
+                    connection.block()
+                    return pos, 0
+                if kind == FRAME_HEADER and end - pos >= _HEADER.size:
+                    body_size = unpack_header(buf, pos)[4]
+                    is_large = LARGE_BYTES < body_size <= connection.settings.max_message_size
+                    if is_large and not connection.admit_message(body_size):
+                        return pos, 0
             pos = end + 1
             connection.handle_frame(kind, payload_number, buf[payload_pos:end])
             if connection.is_stalled or connection.is_closed:

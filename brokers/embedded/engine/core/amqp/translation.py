@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.constants import EXTERNAL, ConnectionSettings, ConnectionState
 from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending, precondition_failed
 from brokers.embedded.engine.core.amqp.handlers import handle
+from brokers.embedded.engine.core.amqp.limits import CHANNEL_BYTES
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -124,7 +125,6 @@ class TranslatedConnection(Connection):
         self.state = ConnectionState.STARTING
         self.is_websocket = False
         """Set by the driver."""
-        self._accounted_bytes = 0
         self._farewell = b""
         self.front_end = create_front_end(self)
         self.translate_deliveries = self.front_end.on_deliveries
@@ -151,6 +151,7 @@ class TranslatedConnection(Connection):
             self.state = ConnectionState.RUNNING
             self.channel = self.channels[CHANNEL_NUMBER] = TranslatedChannel(self)
             self.counts.channels += 1
+            self.state_bytes += CHANNEL_BYTES
             self.broker.events.channel_opened(self.channel)
             self.call_isolated(on_open)
 
@@ -182,7 +183,7 @@ class TranslatedConnection(Connection):
     def may_publish(self) -> bool:
         """Return whether the node accepts publishes now. If it does not, the connection stalls until it does."""
         flow = self.broker.flow
-        if flow.is_blocking or not flow.can_route():
+        if self.is_throttled or flow.blocks(self.vhost) or not flow.can_route():
             self.block()
         return not self.is_blocked
 
@@ -212,24 +213,9 @@ class TranslatedConnection(Connection):
 
     # The parts of ``Connection`` that are specific to AMQP's frames.
 
-    def receive(self, data: bytes, now: float) -> None:
-        super().receive(data, now)
-        self._account_input()
-
     def resume_input(self) -> None:
         if not self.is_stalled:  # The reply to one call may have started the next.
             super().resume_input()
-            self._account_input()
-
-    def _account_input(self) -> None:
-        """Count a partly received packet toward the node's limit. Unlike an AMQP frame, it has a whole body."""
-        size = 0 if self.is_released else self._read_buffer.size
-        if size != self._accounted_bytes:
-            delta_bytes, self._accounted_bytes = size - self._accounted_bytes, size
-            try:
-                self.broker.memory.account(self, delta_bytes)
-            except AmqpError as error:
-                self.fail(error)
 
     def _scan(self, buf: bytes) -> tuple[int, int]:
         position, time_slice = 0, self.broker.slice
@@ -268,7 +254,6 @@ class TranslatedConnection(Connection):
     def _release(self) -> None:
         if not self.is_released:
             super()._release()
-            self._account_input()
             self.front_end.on_released()
 
 

@@ -152,6 +152,13 @@ class ForwardingWindow:
         self._waiting = deque([self._waiting[0]] if needs_probe else [])
         self._awaits_source = False
 
+    def discard_all(self) -> None:
+        """Forget all messages, because both connections are closed to free memory. The source requeues them."""
+        self._waiting.clear()
+        self._refused.clear()
+        self.in_flight.clear()
+        self.on_source_lost()
+
     def take_done(self, max_count: float = inf) -> list[Message]:
         """Remove and return the oldest deliveries that are done. One ack with ``multiple`` covers them."""
         unacked = self.unacked

@@ -46,7 +46,8 @@ class Message:
 class FrameReader:
     """Turns a byte stream into methods and messages. It buffers at most one frame and one message."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_message_bytes: int = c.MAX_MESSAGE_BYTES) -> None:
+        self._max_message_bytes = max_message_bytes
         self._rest = b""
         self._message: Message | None = None
         self._body = bytearray()
@@ -55,8 +56,9 @@ class FrameReader:
         self._checked_header: bytes | None = None
 
     @property
-    def has_large_partial_body(self) -> bool:
-        return len(self._body) > 8 * FRAME_MAX
+    def pending_bytes(self) -> int:
+        """The size of the message or frame that is partly received, once it is complete."""
+        return self._body_bytes if self._message is not None and self._message.header else len(self._rest)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, m.Method | Message]]:
         """Yield each item that ``data`` completes, with its channel. Raise ``AmqpError`` for invalid input."""
@@ -105,10 +107,10 @@ class FrameReader:
             if payload != self._checked_header:
                 check_header(payload)
                 self._checked_header, self._body_bytes = payload, body_size(payload)
-                if self._body_bytes > c.MAX_MESSAGE_BYTES:
+                if self._body_bytes > self._max_message_bytes:
                     raise error(
                         c.Reply.CONTENT_TOO_LARGE,
-                        f"message size {self._body_bytes} exceeds {c.MAX_MESSAGE_BYTES} bytes",
+                        f"message size {self._body_bytes} exceeds {self._max_message_bytes} bytes",
                     )
             message.header = payload
             return not self._body_bytes

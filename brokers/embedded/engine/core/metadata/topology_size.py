@@ -28,6 +28,14 @@ QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
 """The usual size of a row without its names and its table."""
 VALUE_BYTES = 16
 """Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
+MEMORY_PER_ROW_BYTE = 3
+QUEUE_MEMORY_BYTES, BINDING_MEMORY_BYTES, WORD_MEMORY_BYTES = 18_000, 1000, 400
+"""The memory that a queue, a binding and each word of its key need beyond that, as measured on an idle node."""
+
+
+def estimate_binding_memory(routing_key: str) -> int:
+    """Return the bytes that a binding takes in the indexes. A topic trie has a node for each word."""
+    return BINDING_MEMORY_BYTES + WORD_MEMORY_BYTES * routing_key.count(".")
 
 
 def measure_resource(resource: QueueInfo | Exchange | Binding) -> int:

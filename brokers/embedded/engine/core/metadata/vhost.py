@@ -23,6 +23,9 @@ from brokers.embedded.engine.core.metadata.topology import (
     ResourceKind,
 )
 from brokers.embedded.engine.core.metadata.topology_size import (
+    MEMORY_PER_ROW_BYTE,
+    QUEUE_MEMORY_BYTES,
+    estimate_binding_memory,
     measure_parameter,
     measure_policies,
     measure_resource,
@@ -62,11 +65,18 @@ class VHost:
         self.tracing = False
         """True if publishes and deliveries are copied to the firehose exchange."""
         self.limits: dict[str, int] = {}
-        """The ``max-connections`` and ``max-queues`` limits. A missing or negative value means no limit."""
+        """The limits in ``policies.VHOST_LIMITS``. A missing or negative value means no limit."""
         self._bindings: dict[BindingKey, Binding] = {}
         self._by_source: dict[str, dict[BindingKey, Binding]] = {}
         self._by_target: dict[Destination, dict[BindingKey, Binding]] = {}
         self._resource_bytes = self._policy_bytes = self._policy_bytes_per_resource = 0
+        self._binding_memory = 0
+
+    def estimate_memory(self) -> int:
+        """Return the bytes of memory that the topology takes on each node."""
+        queue_count = len(self.queues) + len(self.delay_queues)
+        row_bytes = MEMORY_PER_ROW_BYTE * (self._resource_bytes + self._policy_bytes)
+        return QUEUE_MEMORY_BYTES * queue_count + self._binding_memory + row_bytes + 2 * self.mqtt.size
 
     @property
     def size(self) -> int:
@@ -195,6 +205,7 @@ class VHost:
             return False
         self._bindings[key] = binding
         self._resource_bytes += measure_resource(binding)
+        self._binding_memory += estimate_binding_memory(binding.routing_key)
         self._by_source.setdefault(binding.source, {})[key] = binding
         self._by_target.setdefault(binding.target, {})[key] = binding
         self.tables[binding.source].add(binding)
@@ -210,6 +221,7 @@ class VHost:
     def _remove_binding(self, binding: Binding) -> None:
         key = binding.key
         self._resource_bytes -= measure_resource(self._bindings.pop(key))
+        self._binding_memory -= estimate_binding_memory(binding.routing_key)
         _discard(self._by_source, binding.source, key)
         _discard(self._by_target, binding.target, key)
         self.tables[binding.source].remove(binding)

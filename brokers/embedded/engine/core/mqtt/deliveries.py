@@ -113,6 +113,9 @@ class Deliveries:
         if self._waiting is None:
             self._waiting = deque()
         consumer.unsent_count += len(batch)
+        self._client.connection.state_bytes += sum(
+            [len(delivery[3]) + len(delivery[4]) for delivery in batch]
+        )
         self._waiting += [(consumer, tag, delivery) for tag, delivery in enumerate(batch, first_tag)]
         self.send_waiting()
 
@@ -122,8 +125,12 @@ class Deliveries:
             return
         finished_tags: list[int] = []
         while waiting and self._send(*waiting[0], finished_tags):
-            waiting.popleft()[0].unsent_count -= 1
-        if not waiting:
+            consumer, _, delivery = waiting.popleft()
+            consumer.unsent_count -= 1
+            self._client.connection.state_bytes -= len(delivery[3]) + len(delivery[4])
+        if waiting:
+            self._client.connection.wake()  # Its driver charges the memory.
+        else:
             self._waiting = None  # An empty deque is large, and most devices are idle.
         self._settle(finished_tags, Outcome.ACK)
 

@@ -41,7 +41,9 @@ DEDUPLICATION_HEADERS: Final = frozenset({DEDUPLICATION_HEADER})
 DEFAULT_WINDOW_KEYS = 100_000
 """The number of deduplication keys to remember if ``x-cache-size`` is not set."""
 MAX_WINDOW_KEYS = 500_000
-"""Hard limit on the deduplication keys that one queue remembers. Each key takes about 200 bytes of memory."""
+"""Hard limit on the deduplication keys that one queue remembers."""
+KEY_BYTES: Final = 200
+"""The memory of one key."""
 MAX_WINDOWS = 1000
 """Maximum number of key caches (windows) per queue, counting its own and those of exchanges.
 
@@ -197,6 +199,9 @@ class DeduplicationCache:
 
     def __bool__(self) -> bool:
         return bool(self._in_queue or self._windows)
+
+    def memory_bytes(self) -> int:
+        return KEY_BYTES * (len(self._in_queue) + self._window_key_count)
 
     def check_duplicate(self, key: DeduplicationKey, position: int, stamp: int) -> bool:
         """Return whether ``key`` is a duplicate. If not, record it for ``position`` at time ``stamp`` (ms)."""

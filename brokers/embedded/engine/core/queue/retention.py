@@ -97,11 +97,12 @@ class RetentionMarks:
             return None
         return self._marks[max(0, bisect_right(self._marks, stamp, key=lambda mark: mark.stamp) - 1)]
 
-    def mean_message_bytes(self, position: int) -> float:
-        """Return the average message size from the first retention sample up to ``position``."""
-        if not self._marks or self._marks[0].position >= position:
+    def mean_message_bytes(self, end: int, first: int = 0) -> float:
+        """Return the average message size from the last retention sample at or before ``first`` up to ``end``."""
+        if not self._marks:
             return 0.0
-        return (self.total - self._marks[0].size) / (position - self._marks[0].position)
+        mark = self._marks[max(0, bisect_right(self._marks, first, key=lambda mark: mark.position) - 1)]
+        return (self.total - mark.size) / (end - mark.position) if mark.position < end else 0.0
 
     def trim_below(self, position: int) -> None:
         """Drop the retention samples that cover only messages below ``position``."""

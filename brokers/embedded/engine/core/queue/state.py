@@ -11,7 +11,6 @@ import json
 from array import array
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from sys import getsizeof
 from typing import Final, NamedTuple, TypeVar
 
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
@@ -41,6 +40,8 @@ MAX_ORIGINS: Final = 256
 
 The one that published least recently is evicted.
 """
+FAILED_MESSAGE_BYTES: Final = 100
+USUAL_PROPERTY_BYTES: Final = 200
 MAX_PRIORITY: Final = 255
 MAX_REJECTED_BATCHES: Final = 1024
 """Maximum number of partly rejected batches tracked per publishing node process. Far more than can be in flight."""
@@ -230,8 +231,21 @@ class QueueState:
         return state
 
     def memory_bytes(self) -> int:
-        """Return a lower bound for the memory of the position index and the tables of failed messages."""
-        return RUN_BYTES * len(self.index) + sum(map(getsizeof, (self.counts, self.dying, self.retries)))
+        """Return a lower bound for the memory of the indexes, keys and tables of failed messages."""
+        failed_count = len(self.counts) + len(self.dying) + len(self.retries)
+        return RUN_BYTES * len(self.index) + FAILED_MESSAGE_BYTES * failed_count + self.keys.memory_bytes()
+
+    def estimate_stored_bytes(self) -> int:
+        """Return the size of the unsettled messages, including their properties.
+
+        Only the bodies are counted exactly. The rest follows from the size of the log since the oldest message.
+        If most of that part is settled, its messages may have had a very different size.
+        """
+        first, end = self.settled.floor, self.next_position
+        mean = int(self.marks.mean_message_bytes(end, first))
+        if 2 * self.messages >= end - first:
+            return max(self.bytes, self.messages * mean)
+        return self.bytes + self.messages * min(mean, USUAL_PROPERTY_BYTES)
 
     def group_by(self, header: str | None) -> None:
         """Index the messages by the value of ``header`` from now on, or stop indexing them if it is None."""

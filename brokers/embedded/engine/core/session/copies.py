@@ -211,8 +211,6 @@ class Copier:
                 self._link.schedule_flush()  # Within a flush, this has no effect, but one follows the commit.
                 return
             original = self._waiting[0]
-            if self._must_wait_for_memory(original):
-                return  # ``Queues.allow`` retries.
             self._step_copies += 1
             recipient = original.recipients[original.copied_count]
             header = original.template.fill(original.header, recipient)
@@ -224,15 +222,6 @@ class Copier:
                 publishes.add_next_key(key + recipient.name.encode())
             sink = None if original.sink is None else self
             publishes.add(sink, self._tag, original.route, header, original.body, True)
-
-    def _must_wait_for_memory(self, original: _Original) -> bool:
-        """Return whether to pause a large fan-out, which blocking the publishers does not stop."""
-        return (
-            self._link.publishes.is_memory_low
-            and self._is_transient
-            and not self._link.is_deleted
-            and original.copied_count * (len(original.header) + len(original.body)) >= MAX_UNCOMMITTED_BYTES
-        )
 
     def on_acked(self, first: int, last: int) -> None:
         self._answer(last - first + 1, is_rejected=False)

@@ -175,11 +175,12 @@ class Deliveries:
             ready = {first for first, _ in skipped}
             del probes.avoided[next(position for position in probes.avoided if position in ready)]
 
-    def serve_gets(self, now: int) -> None:
-        waiting = self._requests.gets
+    def serve_gets(self, now: int) -> bool:
+        """Answer the waiting ``basic.get`` requests. Return whether work remains."""
+        waiting, room = self._requests.gets, MAX_DELIVERY_BYTES_PER_ITERATION
         self._requests.gets = []
         for node, get in waiting:
-            if not self._dispatcher.consumers.can_send_to(node):
+            if room <= 0 or not self._dispatcher.consumers.can_send_to(node):
                 self._requests.gets.append((node, get))
                 continue
             key = (node, get.consumer)
@@ -193,12 +194,13 @@ class Deliveries:
                     self._requests.gets.append((node, get))
                     continue
             else:
-                self._read_pieces(assignment, pieces, now)
+                room -= self._read_pieces(assignment, pieces, now)[1]
                 self._record_delivery(*assignment)
                 if key not in self._dispatcher.attached:
                     self._dispatcher.attach(consumer)
             remaining = self._dispatcher.ready + self._publishes.uncommitted_count
             self._outbox.messages.append((node, m.GetResponse(self._group, get.consumer, remaining, pieces)))
+        return room <= 0
 
     def _may_get_succeed_soon(self) -> bool:
         dispatcher = self._dispatcher

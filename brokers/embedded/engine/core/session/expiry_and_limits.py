@@ -31,11 +31,6 @@ from brokers.embedded.engine.core.queue.state import (
     Returned,
 )
 
-MAX_DEAD_LETTERS_IN_FLIGHT = 1024
-"""Maximum unconfirmed dead letters per queue.
-
-This also bounds the number of duplicate dead letters after a leader failure.
-"""
 MAX_PENDING_DEAD_LETTERS: Final = 65_536
 """When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
 MAX_DROPS_PER_ITERATION = 16_384
@@ -103,7 +98,7 @@ class ExpiryAndLimits:
         self._scheduled_retries: list[tuple[int, list[Run]]] = []
         """Heap of ``(due time, position ranges)`` for messages that wait to be retried."""
         self._pending_dead_letters: deque[int] = deque(sorted(state.dying))
-        self._dead_letters_in_flight = 0
+        self._forwarder_full_until = 0
         self._deferred_dead_letters: list[tuple[int, list[int]]] = []
         """Heap of ``(due time, positions)`` for dead letters whose publication will be retried."""
         self._dead_letters_paused_until = 0
@@ -316,8 +311,8 @@ class ExpiryAndLimits:
         self.due = self._scheduled_retries[0][0] if self._scheduled_retries else NEVER
         if self._deferred_dead_letters:
             self.due = min(self.due, self._deferred_dead_letters[0][0])
-        if self._now < self._dead_letters_paused_until:
-            self.due = min(self.due, self._dead_letters_paused_until)
+        if self._now < (resume_at := max(self._dead_letters_paused_until, self._forwarder_full_until)):
+            self.due = min(self.due, resume_at)
         if dispatcher.check_expiry is not None and self._has_dead_letter_capacity:
             if done:
                 self._first_unoffered = NEVER
@@ -476,7 +471,6 @@ class ExpiryAndLimits:
             entry, base, _ = self._state.locate(position)
             if entry_messages is None or entry != cached_index:
                 cached_index, entry_messages = entry, self._read(entry)
-            self._dead_letters_in_flight += 1
             route, header, body = entry_messages.message(position - base)
             if position in self.unready.unmeasured:
                 self.unready.record(position, [len(body)])
@@ -489,16 +483,23 @@ class ExpiryAndLimits:
 
     @property
     def _can_send_dead_letters(self) -> bool:
-        room = (
-            self._dead_letters_in_flight < MAX_DEAD_LETTERS_IN_FLIGHT
+        return (
+            bool(self._pending_dead_letters)
             and self.settings.dead_letter_exchange is not None
+            and self._now >= max(self._dead_letters_paused_until, self._forwarder_full_until)
         )
-        return room and bool(self._pending_dead_letters) and self._now >= self._dead_letters_paused_until
+
+    def wait_for_forwarder(self, delay_ms: int, unsent_position: int | None = None) -> None:
+        """Pause stored dead letters for ``delay_ms``, or until one is answered. ``unsent_position`` goes first."""
+        self._forwarder_full_until = self._now + delay_ms
+        self.due = min(self.due, self._forwarder_full_until)
+        if unsent_position is not None:
+            self._pending_dead_letters.appendleft(unsent_position)
 
     def on_dead_lettered(self, positions: Iterable[int]) -> None:
         """Remove messages whose dead letters were confirmed or are unroutable."""
         completed = list(positions)
-        self._dead_letters_in_flight -= len(completed)
+        self._forwarder_full_until = 0
         self._record_event(MessageEvent.DEAD_LETTERED, None, to_runs(completed))
         self._remove_dead_lettered(completed)
 
@@ -510,7 +511,7 @@ class ExpiryAndLimits:
 
     def defer_dead_letters(self, positions: list[int], delay_ms: int) -> None:
         """Retry the dead letters at ``positions`` after ``delay_ms``."""
-        self._dead_letters_in_flight -= len(positions)
+        self._forwarder_full_until = 0
         if positions:
             heappush(self._deferred_dead_letters, (self._now + delay_ms, positions))
 

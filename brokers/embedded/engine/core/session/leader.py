@@ -490,7 +490,7 @@ class QueueLeader:
         if limits.is_queue_expired:
             commands.close(Reason.EXPIRED)
         if requests.gets and not awaits_requeues:
-            self.deliveries.serve_gets(now)
+            has_more |= self.deliveries.serve_gets(now)
         if is_gated and not awaits_requeues:
             has_demand = dispatcher.has_demand() or bool(requests.gets)
             self.gate.finish(

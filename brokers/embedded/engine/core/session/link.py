@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.histograms import Measurements
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
-from brokers.embedded.engine.core.session.link_publishes import LinkPublishes, PublishBacklog
+from brokers.embedded.engine.core.session.link_publishes import LinkPublishes, VhostBacklog
 from brokers.embedded.engine.core.session.link_requests import LinkRequests
 from brokers.embedded.engine.core.session.link_settlements import LinkSettlements
 
@@ -43,7 +43,7 @@ class QueueLink:
         group: int,
         name: str,
         origin: int,
-        load: PublishBacklog,
+        backlog: VhostBacklog,
         *,
         send: Callable[[int, m.Message], None],
         mark: Callable[[QueueLink], None],
@@ -71,7 +71,7 @@ class QueueLink:
         self.send = send
         self._request_flush = mark
         self.measurements = Measurements() if measurements is None else measurements
-        self.publishes = LinkPublishes(self, origin, load)
+        self.publishes = LinkPublishes(self, origin, backlog)
         self.settlements: LinkSettlements = LinkSettlements(self, schedule_acks)
         self.consumers = LinkConsumers(self, congested, identify, admit)
         self.requests = LinkRequests(self)

@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 WINDOW_MESSAGES: Final = 1024
 """Maximum number of messages in transit to a consumer that has no prefetch limit."""
 
+MIN_WINDOW_BYTES: Final = 16 << 10
+WINDOW_ROOM_DIVISOR: Final = 8
+"""The windows of a virtual host's consumers together take about this part of its remaining memory."""
+
 _UNSENT: Final = Outcome.UNSENT
 
 
@@ -43,6 +47,8 @@ class LinkedConsumer:
         self.drained = 0
         """Messages written to the consumer's socket for which no credit has been sent to the leader yet."""
         self.drained_bytes = 0
+        self.window_bytes = WINDOW_BYTES
+        """The bytes that the leader may send before it gets more credit."""
         self.delivered_at: dict[int, float] = {}
         """The time at which each unacked message was passed to the consumer, by position."""
         self.processing_times = RecentHistogram(Histogram)
@@ -95,6 +101,7 @@ class LinkConsumers:
             self._link.send(
                 leader, m.AttachReader(self._link.group, number, credit, linked.windowed, *linked.start)
             )
+            self._send_first_window(leader, number, linked)
             return
         credit = WINDOW_MESSAGES if linked.windowed else max(0, consumer.prefetch - len(held))
         if consumer.granted_credit is not None:
@@ -119,6 +126,19 @@ class LinkConsumers:
         self._link.send(leader, attach)
         for start in range(m.MAX_RUNS, len(outstanding), m.MAX_RUNS):
             self._link.send(leader, m.Held(self._link.group, number, outstanding[start : start + m.MAX_RUNS]))
+        self._send_first_window(leader, number, linked)
+
+    def _send_first_window(self, leader: int, number: int, linked: LinkedConsumer) -> None:
+        linked.window_bytes = WINDOW_BYTES
+        if not linked.holder and (change := self._resize_window(linked)):
+            self._link.send(leader, m.Credit(self._link.group, number, 0, change))
+
+    def _resize_window(self, linked: LinkedConsumer) -> int:
+        """Adapt a consumer's window to its virtual host's memory, and return the change in bytes."""
+        usage, previous = self._link.publishes.backlog.usage, linked.window_bytes
+        share = usage.room // (WINDOW_ROOM_DIVISOR * max(1, usage.consumer_count))
+        linked.window_bytes = max(MIN_WINDOW_BYTES, min(WINDOW_BYTES, share))
+        return linked.window_bytes - previous
 
     def reattach(self, leader: int) -> None:
         """Register all consumers and their unacked messages with a new leader."""
@@ -188,9 +208,8 @@ class LinkConsumers:
                 del self.drained[number]
             elif not self._is_congested(linked.consumer):
                 del self.drained[number]
-                self._link.send_to_leader(
-                    m.Credit(self._link.group, number, linked.drained, linked.drained_bytes)
-                )
+                size = linked.drained_bytes + self._resize_window(linked)
+                self._link.send_to_leader(m.Credit(self._link.group, number, linked.drained, size))
                 linked.drained = linked.drained_bytes = 0
 
     def get(self, holder: ClientConsumer, no_ack: bool, done: Callable[[Delivery | None, int], None]) -> None:
@@ -264,7 +283,7 @@ class LinkConsumers:
             linked.drained += len(batch)
         for _, _, _, data in message.pieces:
             linked.drained_bytes += len(data)
-        if linked.drained >= WINDOW_MESSAGES // 4 or linked.drained_bytes >= WINDOW_BYTES // 4:
+        if linked.drained >= WINDOW_MESSAGES // 4 or linked.drained_bytes >= linked.window_bytes // 4:
             self.drained[message.consumer] = linked
             self._link.schedule_flush()
         if linked.filter is not None:

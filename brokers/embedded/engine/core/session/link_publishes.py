@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -17,16 +18,23 @@ from brokers.embedded.engine.core.queue.deduplication import create_unique_key
 from brokers.embedded.engine.core.session import messages as m
 
 if TYPE_CHECKING:
+    from brokers.embedded.engine.core.accounting import VhostUsage
     from brokers.embedded.engine.core.session.copies import Copier
     from brokers.embedded.engine.core.session.link import QueueLink
 
 MAX_BATCH_BYTES = 512 * 1024
 MAX_BATCH_MESSAGES = 4096
 """A batch is closed when it reaches either limit."""
+MIN_SHARED_MESSAGE_BYTES: Final = 256
+"""A waiting batch of larger messages is encoded only when it is sent, so that a fan-out shares them."""
 FLAGS_OFFSET: Final = 12
 """The offset of the first octet of property flags in a content header."""
 EXPIRATION_FLAG: Final = EXPIRATION >> 8
 """The flag of the ``expiration`` property in the octet at ``FLAGS_OFFSET``."""
+
+
+_BatchContent = tuple[list[int], list[bytes | memoryview], int, int, list[entries.DeduplicationKey]]
+"""The arguments of ``entries.encode_batch`` that follow the serial."""
 
 
 class ConfirmRange:
@@ -41,6 +49,22 @@ class ConfirmRange:
         """Index of the first message within its batch."""
 
 
+class Batch:
+    """A closed batch that is not committed yet."""
+
+    __slots__ = ("closed_at", "confirms", "encode", "is_sent", "publish", "serial", "size")
+
+    def __init__(self, serial: int, size: int, confirms: list[ConfirmRange], closed_at: float) -> None:
+        self.serial = serial
+        self.size = size
+        self.confirms = confirms
+        self.closed_at = closed_at
+        self.is_sent = False
+        self.publish: m.Publish | None = None
+        self.encode: Callable[[int], m.Publish] | None = None
+        """Returns ``publish`` for a serial, if that is not encoded yet."""
+
+
 class PublishBacklog:
     """The uncommitted publishes from one node to all queues, and the flow control for sending them.
 
@@ -48,10 +72,14 @@ class PublishBacklog:
     can be written before it, so an entry that does not fit would block the log.
     """
 
-    __slots__ = ("allowance", "blocked", "bytes", "is_memory_low", "links", "max_batch_bytes")
+    __slots__ = ("allowance", "blocked", "links", "max_batch_bytes", "on_full", "vhosts", "window_bytes")
 
     def __init__(self) -> None:
-        self.bytes = 0
+        self.vhosts: dict[str, VhostBacklog] = {}
+        self.window_bytes = 1 << 40
+        """Limits each virtual host's batches that are sent and not yet committed. Sending copies a batch."""
+        self.on_full: Callable[[str], object] = len
+        """Called with the name of a virtual host whose backlog exceeds ``window_bytes``."""
         self.links: dict[QueueLink, None] = {}
         """The queue proxies that have uncommitted batches (an ordered set)."""
         self.allowance = inf
@@ -63,8 +91,16 @@ class PublishBacklog:
         """Size of the largest batch that the disks have room for."""
         self.blocked = False
         """True during a disk alarm. Only messages that move between queues may then be sent."""
-        self.is_memory_low = False
-        """True during a memory alarm."""
+
+    @property
+    def size(self) -> int:
+        return sum([backlog.size for backlog in self.vhosts.values()])
+
+    def get_vhost(self, usage: VhostUsage) -> VhostBacklog:
+        backlog = self.vhosts.get(usage.name)
+        if backlog is None or backlog.usage is not usage:
+            backlog = self.vhosts[usage.name] = VhostBacklog(self, usage)
+        return backlog
 
     def try_reserve(self, size: int) -> bool:
         """Reserve ``size`` of the bytes that may be sent to queue leaders now.
@@ -82,13 +118,48 @@ class PublishBacklog:
         self.max_batch_bytes = max_batch_bytes
 
 
+class VhostBacklog:
+    """One virtual host's part of a ``PublishBacklog``. A message counts once for each of its queues."""
+
+    def __init__(self, node: PublishBacklog, usage: VhostUsage) -> None:
+        self.node = node
+        self.usage = usage
+        self.size = 0
+        self.sent_bytes = 0
+        self.exempt_bytes = 0
+        """The part of ``size`` that waits for stalled queues, and does not delay the others."""
+        self.exempt_sent_bytes = 0
+        self.forwarded_bytes = 0
+        """The messages that the broker itself has in flight. See ``node.queues.forwarder``."""
+        self.restriction = ""
+        """Why the virtual host may store no more messages, or an empty string."""
+        self.waiting: dict[QueueLink, None] = {}
+        """The links whose next batch waits for room in the window, in order."""
+
+    @property
+    def has_room(self) -> bool:
+        return self.sent_bytes - self.exempt_sent_bytes < self.node.window_bytes
+
+    def resume(self) -> None:
+        """Send the waiting batches that fit in the window now."""
+        while self.waiting and self.has_room:
+            link = next(iter(self.waiting))
+            del self.waiting[link]
+            link.publishes.send_pending_batches()
+
+
 class LinkPublishes:
     """Collects a node's publishes to one queue into batches, and retains each batch until it is committed."""
 
-    def __init__(self, link: QueueLink, origin: int, load: PublishBacklog) -> None:
+    def __init__(self, link: QueueLink, origin: int, backlog: VhostBacklog) -> None:
         self._link = link
         self._origin = origin
-        self._node_backlog = load
+        self.backlog = backlog
+        self._node_backlog = backlog.node
+        self.is_durable = True
+        self.restriction = ""
+        """Why the queue may store no more messages, or an empty string. Its batches then wait."""
+        self.sent_bytes = 0
         self.backlog_bytes = 0
         """Bytes that this node has published to the queue and that are not committed yet."""
         self.committed_batches = 0
@@ -113,8 +184,7 @@ class LinkPublishes:
         """The sequence number of the last closed batch."""
         self.sent_serial = 0
         """The sequence number of the last batch sent to the leader."""
-        self.unconfirmed: deque[tuple[int, m.Publish, list[ConfirmRange], float]] = deque()
-        """The serial, content and publishers of each uncommitted batch, and the time at which it was closed."""
+        self.unconfirmed: deque[Batch] = deque()
         self._accepted_counts: dict[int, int] = {}
         """The number of accepted messages in each partly rejected batch, by its sequence number."""
         self._nacks_after_deletion = True
@@ -177,9 +247,12 @@ class LinkPublishes:
         self._keys.append(create_unique_key(len(self.ends), key))
 
     def count_held(self, size: int) -> None:
-        """Apply back-pressure for ``size`` more bytes that wait behind an uncommitted batch."""
-        self._node_backlog.bytes += size
+        """Apply back-pressure for ``size`` more bytes that are not committed."""
+        backlog = self.backlog
+        backlog.size += size
         self.backlog_bytes += size
+        if size > 0 and backlog.size - backlog.exempt_bytes > self._node_backlog.window_bytes:
+            self._node_backlog.on_full(backlog.usage.name)
 
     def close_batch(self) -> None:
         """Encode the current batch, which must not be empty, and send it unless an earlier one is waiting."""
@@ -192,57 +265,80 @@ class LinkPublishes:
                 sampler.offer(bytes(route), bytes(header), body)
         measurements = self._link.measurements
         measurements[self._link.group, "message_size"].add_all(list(map(len, parts[3::4])))
-        # Keep a large final body separate to avoid copying it.
-        rest = parts.pop() if len(parts[-1]) >= MAX_BATCH_BYTES and not self._keys else b""
-        batch = entries.encode_batch(
-            self._origin, self.serial, self.ends, parts, self._flags << 8, self._body_bytes, self._keys
-        )
-        self._keys.clear()
-        publish = m.Publish(self._link.group, batch, rest)
-        size = publish.size
-        self._node_backlog.bytes += size
+        batch = Batch(self.serial, self._size, self._confirms, measurements.clock())
+        content = (self.ends, parts, self._flags << 8, self._body_bytes, self._keys)
         self._node_backlog.links[self._link] = None
-        self.backlog_bytes += size
-        self.unconfirmed.append((self.serial, publish, self._confirms, measurements.clock()))
-        self.ends = []
-        self._parts = []
-        self._confirms = []
+        self.count_held(batch.size)
+        self.unconfirmed.append(batch)
+        self.ends, self._parts, self._confirms, self._keys = [], [], [], []
         self._size = self._body_bytes = self._flags = 0
-        if self.sent_serial == self.serial - 1 and self._link.leader is not None:
-            self._send_batch(self._link.leader, self.serial, publish)
+        leader = self._link.leader
+        if leader is not None and self.sent_serial == self.serial - 1 and self._reserve(batch):
+            batch.publish = self._encode(content, batch.serial)
+            self._send_batch(leader, batch)
+        elif batch.size < MIN_SHARED_MESSAGE_BYTES * len(content[0]):
+            batch.publish = self._encode(content, batch.serial)
+        else:
+            batch.encode = partial(self._encode, content)
 
-    def _send_batch(self, leader: int, serial: int, publish: m.Publish) -> bool:
-        """Send the next batch if flow control allows it. Return whether it was sent."""
-        if (
-            self._node_backlog.blocked and not self.has_internal_messages
-        ) or not self._node_backlog.try_reserve(publish.size):
+    def _encode(self, content: _BatchContent, serial: int) -> m.Publish:
+        ends, parts, flags, body_bytes, keys = content
+        # Keep a large final body separate to avoid copying it.
+        rest = parts.pop() if len(parts[-1]) >= MAX_BATCH_BYTES and not keys else b""
+        encoded = entries.encode_batch(self._origin, serial, ends, parts, flags, body_bytes, keys)
+        return m.Publish(self._link.group, encoded, rest)
+
+    @property
+    def is_restricted(self) -> bool:
+        return bool(self.restriction or self.backlog.restriction)
+
+    def _reserve(self, batch: Batch) -> bool:
+        """Return whether flow control allows the next batch to be sent now, and count it as sent if so."""
+        backlog = self.backlog
+        if self._node_backlog.blocked and not self.has_internal_messages:
             return False
-        self.sent_serial = serial
-        self.has_internal_messages &= serial < self.serial
-        self._link.send(leader, publish)
+        # A message that moves between durable queues needs no more memory or disk space in the end.
+        if self.is_restricted and not (batch.is_sent or (self.has_internal_messages and self.is_durable)):
+            return False
+        if not (batch.is_sent or backlog.has_room):
+            backlog.waiting[self._link] = None
+            return False
+        if not self._node_backlog.try_reserve(batch.size):
+            return False
+        if not batch.is_sent:
+            batch.is_sent = True
+            self.sent_bytes += batch.size
+            backlog.sent_bytes += batch.size
         return True
+
+    def _send_batch(self, leader: int, batch: Batch) -> None:
+        if batch.encode is not None:
+            batch.publish, batch.encode = batch.encode(batch.serial), None
+        self.sent_serial = batch.serial
+        self.has_internal_messages &= batch.serial < self.serial
+        if batch.publish is not None:
+            self._link.send(leader, batch.publish)
 
     @property
     def waiting_sinks(self) -> Iterator[ConfirmSink]:
         """The publishers that wait for a confirm, with repetitions."""
-        for _, _, confirms, _ in self.unconfirmed:
-            yield from [confirm.sink for confirm in confirms if confirm.sink is not None]
+        for batch in self.unconfirmed:
+            yield from [confirm.sink for confirm in batch.confirms if confirm.sink is not None]
 
     @property
     def has_unsent_batches(self) -> bool:
         has_copies = self.copier is not None and self.copier.has_work
         return self._link.leader is not None and (self.sent_serial < self.serial or has_copies)
 
-    @property
-    def is_memory_low(self) -> bool:
-        return self._node_backlog.is_memory_low
-
     def send_pending_batches(self) -> None:
-        if self._link.leader is None:
+        leader = self._link.leader
+        if leader is None:
             return
-        for serial, publish, _, _ in self.unconfirmed:
-            if serial > self.sent_serial and not self._send_batch(self._link.leader, serial, publish):
-                break
+        for batch in self.unconfirmed:
+            if batch.serial > self.sent_serial:
+                if not self._reserve(batch):
+                    break
+                self._send_batch(leader, batch)
 
     def resend(self) -> None:
         """Send all uncommitted batches to a new leader."""
@@ -251,17 +347,19 @@ class LinkPublishes:
 
     def on_published(self, node: int, message: m.Published) -> None:
         waiting = self.unconfirmed
-        while waiting and waiting[0][0] <= message.serial:
-            serial, publish, confirms, closed_at = waiting.popleft()
-            size = publish.size
-            self._node_backlog.bytes -= size
-            self.backlog_bytes -= size
+        while waiting and waiting[0].serial <= message.serial:
+            batch = waiting.popleft()
+            self.backlog.size -= batch.size
+            self.backlog_bytes -= batch.size
+            if batch.is_sent:
+                self.backlog.sent_bytes -= batch.size
+                self.sent_bytes -= batch.size
             self.committed_batches += 1
             if not waiting:
                 del self._node_backlog.links[self._link]
-            accepted = self._accepted_counts.pop(serial, MAX_BATCH_MESSAGES)
+            accepted = self._accepted_counts.pop(batch.serial, MAX_BATCH_MESSAGES)
             confirmed = 0
-            for confirm in confirms:
+            for confirm in batch.confirms:
                 sink, first, last = confirm.sink, confirm.first, confirm.last
                 if sink is None:
                     continue
@@ -273,10 +371,12 @@ class LinkPublishes:
                     (sink.missed if self._link.is_deleted else sink.on_nacked)(first_rejected, last)
             if confirmed:
                 measurements = self._link.measurements
-                latency_s = measurements.clock() - closed_at
+                latency_s = measurements.clock() - batch.closed_at
                 measurements[self._link.group, "confirm_latency"].add(latency_s, confirmed)
         if self.copier is not None and self.copier.has_work:
             self._link.schedule_flush()
+        if self.backlog.waiting:
+            self.backlog.resume()
 
     def on_batch_truncated(self, node: int, message: m.BatchTruncated) -> None:
         self._accepted_counts[message.serial] = message.accepted
@@ -286,11 +386,11 @@ class LinkPublishes:
             return  # A duplicate: the origin has already been replaced.
         self._start_new_origin()
         self._accepted_counts.clear()
-        waiting, self.unconfirmed = self.unconfirmed, deque()
-        for _, publish, confirms, closed_at in waiting:
-            self.serial += 1
-            batch = entries.renumber_batch(publish.batch, self._origin, self.serial)
-            self.unconfirmed.append((self.serial, replace(publish, batch=batch), confirms, closed_at))
+        for batch in self.unconfirmed:
+            batch.serial = self.serial = self.serial + 1
+            if batch.publish is not None:
+                encoded = entries.renumber_batch(batch.publish.batch, self._origin, self.serial)
+                batch.publish = replace(batch.publish, batch=encoded)
         self.send_pending_batches()
 
     def _start_new_origin(self) -> None:
@@ -302,7 +402,7 @@ class LinkPublishes:
         """Fail all unconfirmed publishes."""
         if not self.unconfirmed:
             return
-        self._accepted_counts = {serial: 0 for serial, *_ in self.unconfirmed}
+        self._accepted_counts = {batch.serial: 0 for batch in self.unconfirmed}
         self.on_published(0, m.Published(self._link.group, self.serial))
         self._start_new_origin()
 

@@ -100,7 +100,7 @@ class _Transaction:
     messages: deque[_Message] = field(default_factory=deque)
     settlements: list[tuple[int, Outcome]] = field(default_factory=list)
     size: int = 0
-    """The bytes that are accounted to it in ``InputMemory``."""
+    """The bytes that are accounted to it in ``Connection.memory``."""
 
 
 class StompFrontEnd:
@@ -542,9 +542,8 @@ class StompFrontEnd:
     def _account_memory(self) -> None:
         connection = self._connection
         size = 0 if connection.is_released else self._parser.size + self._transaction_bytes
-        if size != self._accounted_bytes:
-            delta_bytes, self._accounted_bytes = size - self._accounted_bytes, size
-            connection.broker.memory.account(connection, delta_bytes)
+        connection.memory += size - self._accounted_bytes
+        self._accounted_bytes = size
 
     def _write_receipt(self, receipt: str | None) -> None:
         if receipt is not None:

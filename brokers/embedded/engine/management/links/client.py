@@ -8,8 +8,14 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, NoReturn, TypeVar
 
+from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.constants import FRAME_MIN_SIZE, PROTOCOL_HEADER, Reply
+from brokers.embedded.engine.core.amqp.constants import (
+    FRAME_MIN_SIZE,
+    MAX_MESSAGE_BYTES,
+    PROTOCOL_HEADER,
+    Reply,
+)
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
@@ -20,6 +26,11 @@ from brokers.embedded.engine.node.pacing import Pacer, Turnstile
 REPLY_TIMEOUT_S: Final = 30
 CHUNK_BYTES: Final = 256 << 10
 """The size of one read or write."""
+PAUSED_BYTES: Final = 3 * CHUNK_BYTES
+"""The input that a stream reader buffers before it stops reading from its socket."""
+CLIENT_BYTES: Final = 20_000
+"""The memory of an idle connection."""
+MEMORY_POLL_INTERVAL_S: Final = 0.05
 MAX_UNSENT_BUFFERS: Final = 200_000
 """More can only accumulate if the peer provokes replies without reading them."""
 _RPC_CHANNEL: Final = 2
@@ -57,10 +68,17 @@ class Client:
         writer: asyncio.StreamWriter,
         uri: AmqpUri,
         turnstile: Turnstile,
-        has_memory_alarm: Callable[[], bool] = lambda: False,
+        owner: Owner | None = None,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
         self._reader, self._writer, self._sanitize = reader, writer, uri.sanitize
-        self._turnstile, self._has_memory_alarm = turnstile, has_memory_alarm
+        self._turnstile = turnstile
+        self._frames = FrameReader(max_message_bytes)
+        self._owner = owner or ResourceAccount().create_owner("/", "link")
+        self._owner.evict = self._evict
+        self._owner.resize(CLIENT_BYTES)
+        self.is_awaiting_memory = False
+        self.on_abort: Callable[[], None] = lambda: None
         self.uri = uri.redacted
         """The URI without credentials."""
         self.vhost = ""
@@ -111,12 +129,21 @@ class Client:
     def abort(self, reason: str = "the connection was closed") -> None:
         self.error = self.error or reason
         self._writer.transport.abort()
+        self._owner.resize(0)
+        self._frames = FrameReader()
+        self.unsent.clear()
+        on_abort, self.on_abort = self.on_abort, lambda: None
+        on_abort()
         self._has_failed.set()
         for task in self._tasks:
             task.cancel()
         for reply in self._replies.values():
             if not reply.done():
                 reply.set_result(None)
+
+    def _evict(self) -> bool:
+        self.abort(f"the link {self._owner.describe_excess()}")
+        return True
 
     async def wait_for_failure(self) -> NoReturn:
         await self._has_failed.wait()
@@ -200,12 +227,11 @@ class Client:
                 self.on_progress()
 
     async def _read(self) -> None:
-        frames = FrameReader()
         while await self.may_read.wait() and (data := await self._reader.read(CHUNK_BYTES)):
             if len(data) > FRAME_MIN_SIZE:
                 await self._turnstile.wait()
             self._silent_s, pacer = 0.0, Pacer(self._turnstile)
-            for channel, item in frames.feed(data):
+            for channel, item in self._frames.feed(data):
                 if isinstance(item, Message):
                     self._reply_wait_s = 0.0  # On a slow network, a reply waits behind the deliveries.
                     self.on_message(item)
@@ -213,10 +239,20 @@ class Client:
                     self._on_method(channel, item)
                 await pacer.pace()
             self.on_progress()
-            while frames.has_large_partial_body and self._has_memory_alarm():
-                self._silent_s = self._reply_wait_s = 0.0
-                await asyncio.sleep(0.1)
+            await self._reserve_memory()
         raise LinkError("the broker closed the connection")
+
+    async def _reserve_memory(self) -> None:
+        """Charge the message that is being received. A large one waits until it fits."""
+        size = CLIENT_BYTES + self._frames.pending_bytes
+        while size - self._owner.size > CHUNK_BYTES and self._owner.is_over_share(size - self._owner.size):
+            self._silent_s = self._reply_wait_s = 0.0
+            self.is_awaiting_memory = True
+            self._owner.resize_and_evict(CLIENT_BYTES + PAUSED_BYTES)
+            await asyncio.sleep(MEMORY_POLL_INTERVAL_S)
+        self.is_awaiting_memory = False
+        if not self.error:
+            self._owner.resize_and_evict(size + (0 if self.may_read.is_set() else PAUSED_BYTES))
 
     def _on_method(self, channel: int, method: m.Method) -> None:
         match method:

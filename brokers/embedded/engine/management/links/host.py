@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache
@@ -15,6 +16,7 @@ from typing import Final
 
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.accounting import Owner
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.table import Table, encode_table
 from brokers.embedded.engine.core.links.frames import FRAME_MAX
@@ -26,13 +28,14 @@ from brokers.embedded.engine.core.metadata.parameters import Parameter, default_
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.management.base import Component
-from brokers.embedded.engine.management.links.client import CHUNK_BYTES, Client, LinkError
+from brokers.embedded.engine.management.links.client import CHUNK_BYTES, CLIENT_BYTES, Client, LinkError
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.listeners.broker import CAPABILITIES
 from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
 from brokers.embedded.engine.node.pacing import Turnstile
 from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.resolver import Lookups, connect_first, resolve
 
 CONNECT_TIMEOUT_MS: Final = 10_000
@@ -52,7 +55,10 @@ class LinkHost(Component):
         self._lookups = Lookups(MAX_DNS_THREADS)
         self._tls_loader = ThreadPoolExecutor(1, "link-tls")  # Snapshots and repairs need the default pool.
         self.metadata, self.local, self.queues = cluster.metadata, cluster.local, messaging.queues
-        self.events = messaging.broker.events
+        self.events, self.memory = messaging.broker.events, messaging.broker.memory
+        # A link between two remote brokers is not bound by a lower limit for this node's publishers.
+        default_limit = ResourceLimits(self._alarms.memory_limit, 0).max_message_bytes
+        self._max_message_bytes = max(default_limit, self._listener_config.connection.max_message_size)
 
     @property
     def cluster_name(self) -> str:
@@ -92,27 +98,49 @@ class LinkHost(Component):
             raise LinkError(f"access to vhost '{vhost}' refused")
         if not uri.is_local:
             await self._dials.wait()
-        async with asyncio.timeout(
-            (int(uri.options.get("connection_timeout", 0)) or CONNECT_TIMEOUT_MS) / 1000
-        ):
-            client = await (
-                self._open_local(uri, owner, properties) if uri.is_local else self._dial(uri, owner)
-            )
-            client.vhost = vhost
-            try:
+        memory = self.memory.create_owner(parameter.vhost, "link", parameter.name)
+        if memory.is_over_share(CLIENT_BYTES):
+            raise LinkError("the links of the virtual host use their share of this node's memory")
+        release_socket, client = self._reserve_socket(parameter.vhost), None
+        try:
+            async with asyncio.timeout(
+                (int(uri.options.get("connection_timeout", 0)) or CONNECT_TIMEOUT_MS) / 1000
+            ):
+                client = await (
+                    self._open_local(uri, owner, properties, memory)
+                    if uri.is_local
+                    else self._dial(uri, owner, memory)
+                )
+                client.vhost, client.on_abort = vhost, release_socket
                 if not uri.is_local:
                     heartbeat_s = int(uri.options.get("heartbeat", HEARTBEAT_S))
                     await client.log_in(_build_login(uri, properties), heartbeat_s)
                 await client.request(m.ConnectionOpen(vhost), m.ConnectionOpenOk, 0)
-            except BaseException:
-                client.abort()
-                raise
+        except BaseException:
+            (release_socket if client is None else client.abort)()
+            raise
         return client
 
-    async def _open_local(self, uri: AmqpUri, owner: str | None, properties: Table) -> Client:
+    def _reserve_socket(self, vhost: str) -> Callable[[], None]:
+        """Count a link's socket like a client's, and return the function that releases it."""
+        sockets = self._broker.shares.sockets.get_shared_owner(vhost, "link")
+        admission = None if sockets.is_over_share() else self._listener.limiter.admit("127.0.0.1", bool)
+        if admission is None:
+            raise LinkError("the links of the virtual host use their share of this node's connection limit")
+        admission.authenticated()
+        sockets.resize(sockets.size + 1)
+
+        def release() -> None:
+            admission.release()
+            sockets.resize(sockets.size - 1)
+
+        return release
+
+    async def _open_local(self, uri: AmqpUri, owner: str | None, properties: Table, memory: Owner) -> Client:
         """Connect through a socket pair, so that the node serves, limits and lists the link like any client."""
         ours, theirs = socket.socketpair()
-        client = Client(*await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES), uri, self._reads)
+        streams = await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES)
+        client = Client(*streams, uri, self._reads, memory)
         admission = self._listener.limiter.admit("127.0.0.1", client.abort)
         try:
             if admission is None:
@@ -134,7 +162,7 @@ class LinkHost(Component):
         client.server_properties = self._broker.server_properties()
         return client
 
-    async def _dial(self, uri: AmqpUri, owner: str | None) -> Client:
+    async def _dial(self, uri: AmqpUri, owner: str | None, memory: Owner) -> Client:
         loop = self._scheduler.loop
         tls = await loop.run_in_executor(self._tls_loader, get_tls_context, uri) if uri.is_tls else None
         server_name = uri.options.get("server_name_indication", "disable")
@@ -155,7 +183,7 @@ class LinkHost(Component):
                 raise LinkError(
                     "only an administrator's link can log in as a user that is limited to loopback"
                 )
-        return Client(reader, writer, uri, self._reads, lambda: "memory" in self._broker.flow.alarm)
+        return Client(reader, writer, uri, self._reads, memory, self._max_message_bytes)
 
 
 def _build_login(uri: AmqpUri, properties: Table) -> m.ConnectionStartOk:

@@ -18,6 +18,7 @@ from brokers.embedded.engine.control.link_rows import LinkRow, LinkState
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.engine.core.links.forwarding import ForwardingWindow
 from brokers.embedded.engine.core.links.frames import MESSAGE_CHANNEL, Message
@@ -30,7 +31,7 @@ from brokers.embedded.engine.management.links.host import LinkHost
 
 MAX_PREFETCH: Final = 10_000
 MAX_UNACKED_BYTES: Final = 16 << 20
-"""Above this size, a link stops reading from its source."""
+"""Above this size, or its share of the node's memory, a link stops reading from its source."""
 POLL_INTERVAL_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 2.0
 """The time for each step of a graceful stop."""
@@ -84,6 +85,8 @@ class Link(ABC):
         self._delivered = 0
         """The deliveries of the current source connection."""
         self._has_redelivery = False
+        self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
+        self._memory.evict = self._evict
         self._safe_prefetch = MAX_PREFETCH
         """Lower while the source keeps failing, which costs each prefetched message a delivery attempt."""
 
@@ -220,6 +223,7 @@ class Link(ABC):
             task.cancel()
         for client in self._clients.values():
             client.abort()
+        self._memory.resize(0)
         if is_deleted:
             await self._attempt(self.clean_up(), CLEANUP_TIMEOUT_S)
             self._report_event("removed")
@@ -381,8 +385,17 @@ class Link(ABC):
                 destination.write(buffers)
         if source is not None:
             self.acknowledge(source)
+        if forwarder.unacked or forwarder.is_idle:  # Messages of a lost source may still be in flight.
+            self._memory.resize_and_evict(
+                forwarder.unacked_bytes + ITEM_OVERHEAD_BYTES * len(forwarder.unacked)
+            )
         if (reader := self._clients.get("source")) is not None:
-            if forwarder.unacked_bytes > MAX_UNACKED_BYTES or len(forwarder.unacked) > MAX_PREFETCH:
+            is_over_share = bool(forwarder.unacked) and not forwarder.is_idle and self._memory.is_over_share()
+            if (
+                is_over_share
+                or forwarder.unacked_bytes > MAX_UNACKED_BYTES
+                or len(forwarder.unacked) > MAX_PREFETCH
+            ):
                 reader.may_read.clear()
             else:
                 reader.may_read.set()
@@ -390,6 +403,13 @@ class Link(ABC):
             self._timer.cancel()
         if now < forwarder.retry_at:
             self._timer = asyncio.get_running_loop().call_later(forwarder.retry_at - now + 0.001, self.pump)
+
+    def _evict(self) -> bool:
+        for client in self._clients.values():
+            client.abort(f"the link {self._memory.describe_excess()}")
+        self.forwarder.discard_all()
+        self._memory.resize(0)
+        return True
 
     def update_status(self) -> None:
         """Refresh ``row``, and report a change of the state. The supervisor calls this periodically."""
@@ -424,6 +444,8 @@ class Link(ABC):
                 return "blocked", reason
             if now - self._confirmed_at > CONFIRM_OVERDUE_S:
                 return "blocked", f"the destination has confirmed no message for {CONFIRM_OVERDUE_S:g} s"
+        if any(client.is_awaiting_memory and not client.error for client in self._clients.values()):
+            return "blocked", "the next message is larger than the link's share of this node's memory"
         if self._errors:
             return "error", self._errors.get("destination") or self._errors["source"]
         if not self.host.is_active():

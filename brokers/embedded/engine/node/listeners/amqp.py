@@ -21,13 +21,14 @@ from typing import TYPE_CHECKING, cast
 
 from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter, ProtocolFactory
 from brokers.embedded.engine.core.amqp.connection import Connection
-from brokers.embedded.engine.core.amqp.constants import ALL_MECHANISMS, ConnectionSettings
+from brokers.embedded.engine.core.amqp.constants import ALL_MECHANISMS, MAX_MESSAGE_BYTES, ConnectionSettings
 from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
 from brokers.embedded.engine.node.listeners import addresses as listener_addresses
 from brokers.embedded.engine.node.listeners import oauth_settings
 from brokers.embedded.engine.node.listeners.protocol_ports import ProtocolPort, protocol_ports
 from brokers.embedded.engine.node.listeners.proxied import ProxiedProtocol
 from brokers.embedded.engine.node.listeners.tls import TlsCertificates, from_environment
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase, RecurringCheck
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.environment import env
@@ -48,7 +49,10 @@ WRITE_HIGH_WATER_BYTES = 1 << 20
 It also limits each write, because the transport copies the data.
 """
 STOP_READING_ABOVE_BYTES = 64 << 20
-"""Above this many unsent bytes, the node also stops reading from the socket."""
+"""Above this many unsent bytes, or its share of the memory, the node also stops reading from the socket."""
+READ_BYTES_RANGE = 4 << 10, 256 << 10
+"""Reads are smaller when memory is low, because thousands of sockets can be readable at once."""
+READS_PER_FREE_MEMORY = 64
 LINGER_TIMEOUT_S = 3.0
 """Time for a client to read the final frames and close its side. RabbitMQ allows 30 s."""
 
@@ -68,9 +72,11 @@ DEVICE_CHECK_INTERVAL_S = 2.5
 """For MQTT clients with a long heartbeat, which are numerous and idle. ``Connection.now`` lags by this much."""
 
 _log = logging.getLogger(__name__)
+_read_buffer = memoryview(bytearray(READ_BYTES_RANGE[1]))
+"""Shared by all sockets. Each read is copied out at once."""
 
 
-class AmqpSocket(asyncio.Protocol):
+class AmqpSocket(asyncio.BufferedProtocol):
     """The asyncio protocol for one client connection."""
 
     def __init__(
@@ -100,6 +106,7 @@ class AmqpSocket(asyncio.Protocol):
         self._is_reading_paused = False
         self._has_undecoded_input = False
         """True while WebSocket frames wait for a time slice."""
+        self._undecoded_bytes = 0
         self.connection: Connection
         self._is_writing_paused = False
         """True while the transport's write buffer is full."""
@@ -108,6 +115,7 @@ class AmqpSocket(asyncio.Protocol):
         self._backlog_bytes = 0
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
+        self._has_withheld_credit = False
         self._is_release_scheduled = False
         self.id = ""
         self.connected_at = clock.now() / 1000
@@ -140,8 +148,10 @@ class AmqpSocket(asyncio.Protocol):
         connection.source = self._admission.source
         connection.wake = self._wake
         connection.report_error = self._report
+        connection.count_buffered, connection.abort = self._count_buffered, self._abort
         self._sockets.add(self)
         self.id = self._broker.opened(connection)
+        connection.update_memory(0)
 
     @property
     def tls_session(self) -> tuple[str, str] | None:
@@ -172,8 +182,22 @@ class AmqpSocket(asyncio.Protocol):
         # Break the reference cycles, so that short-lived connections are freed without the garbage collector.
         self.connection.wake = _noop
         self.connection.report_error = _report
+        self.connection.count_buffered, self.connection.abort = int, _noop
+        self.connection.release_memory()
         log = _log if self.connection.user else unauthenticated_log
         log.info("connection %s from %s closed: %s", self.id, self.connection.peer, self.connection.reason)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        memory = self._broker.memory
+        size = (memory.capacity - memory.used) // READS_PER_FREE_MEMORY
+        return _read_buffer if size >= READ_BYTES_RANGE[1] else _read_buffer[: max(READ_BYTES_RANGE[0], size)]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(bytes(_read_buffer[:nbytes]))
+        if nbytes >= READ_BYTES_RANGE[0] and (self.connection.is_paused or self._has_undecoded_input):
+            self._set_reading(
+                self.connection.is_closed
+            )  # The loop would read many more times before a flush.
 
     def data_received(self, data: bytes) -> None:
         self.connection.counts.received += len(data)
@@ -217,6 +241,9 @@ class AmqpSocket(asyncio.Protocol):
             is_reading=not self._is_reading_paused,
             buffered_bytes=undelivered_bytes,
         )
+        if self._has_withheld_credit:
+            self._has_withheld_credit = False
+            self._resume_consumers()
 
     def _report(self, error: Exception) -> None:
         log = _log if self.connection.user else unauthenticated_log
@@ -255,7 +282,11 @@ class AmqpSocket(asyncio.Protocol):
     @property
     def is_congested(self) -> bool:
         """Whether deliveries to this socket's consumers must wait."""
-        return self._is_writing_paused or bool(self._backlog) or not self.connection.can_deliver
+        connection = self.connection
+        if connection.is_over_share:
+            self._has_withheld_credit = True
+            return True
+        return self._is_writing_paused or bool(self._backlog) or not connection.can_deliver
 
     def flush(self) -> None:
         """Write the connection's output, and pause or resume reading as it requires."""
@@ -281,12 +312,25 @@ class AmqpSocket(asyncio.Protocol):
                 self._backlog_bytes += size
         if self._backlog and not self._is_writing_paused:
             self._write_backlog(transport)
+        connection.update_memory(
+            transport.get_write_buffer_size() + self._backlog_bytes + self._undecoded_bytes
+        )
         if connection.is_closed:
             self._half_close(transport)
             return
         is_input_waiting = connection.is_paused or self._has_undecoded_input
         if self._is_reading_paused or self._is_writing_paused or self._backlog or is_input_waiting:
             self._set_reading(self._should_read())
+
+    def _count_buffered(self) -> int:
+        return self.unsent_bytes + self._undecoded_bytes
+
+    def _abort(self) -> None:
+        self._backlog.clear()
+        self._backlog_bytes = self._undecoded_bytes = 0
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
 
     def _write(self, transport: asyncio.Transport, data: bytes) -> None:
         """Write to the client. Drop the data if an MQTT or STOMP client has reset the connection.
@@ -351,7 +395,9 @@ class AmqpSocket(asyncio.Protocol):
 
     def _should_read(self) -> bool:
         """Return whether to keep reading. A client that does not read its output is eventually paused."""
-        is_backlogged = self.is_congested and self.unsent_bytes > STOP_READING_ABOVE_BYTES
+        is_backlogged = (self._is_writing_paused or bool(self._backlog)) and (
+            self.unsent_bytes > STOP_READING_ABOVE_BYTES or self.connection.is_over_share
+        )
         return not (self.connection.is_paused or self._has_undecoded_input or is_backlogged)
 
     def _has_peer_closed(self, event: int = select.POLLRDHUP) -> bool:
@@ -502,7 +548,10 @@ class ListenerConfig:
         """Read the ``MQ_`` variables. Raise ``ConfigError`` if one is invalid."""
         oauth = oauth_settings.from_environment()
         addresses = listener_addresses.from_environment(config.host)
-        connection = replace(connection_settings(), requires_tls=addresses.requires_tls)
+        limits = ResourceLimits.from_environment(sum(node.host == me.host for node in config.nodes), 0)
+        connection = replace(
+            connection_settings(limits.max_message_bytes), requires_tls=addresses.requires_tls
+        )
         if oauth is not None or env.MQ_AUTH_BACKENDS:  # HTTP backends often take tokens as passwords too.
             frame_max = connection.handshake_frame_max + oauth_settings.MAX_TOKEN_BYTES
             connection = replace(connection, handshake_frame_max=frame_max)
@@ -639,13 +688,13 @@ def amqp_limiter(max_open: int) -> ConnectionLimiter:
     return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
 
 
-def connection_settings() -> ConnectionSettings:
+def connection_settings(default_max_message_size: int = MAX_MESSAGE_BYTES) -> ConnectionSettings:
     """Return the connection settings, with unpredictable server-generated names."""
     return ConnectionSettings(
         token=lambda: secrets.token_urlsafe(16),
         heartbeat=env.MQ_HEARTBEAT,
         frame_max=env.MQ_FRAME_MAX,
         channel_max=env.MQ_CHANNEL_MAX,
-        max_message_size=env.MQ_MAX_MESSAGE_SIZE,
+        max_message_size=env.MQ_MAX_MESSAGE_SIZE or default_max_message_size,
         mechanisms=env.MQ_AUTH_MECHANISMS,
     )

@@ -1,12 +1,13 @@
 """Per-queue back-pressure: a queue that makes no progress delays only the connections that publish to it.
 
 Publishes wait in this node's session with the queue's leader (a *link*) until they are committed. While a link
-makes progress, its backlog counts toward the node-wide limit in ``alarms``. A link that has stalled is taken out
-of that sum and limited separately.
+makes progress, its backlog counts toward its virtual host's limit in ``alarms``. A link that has stalled, or whose
+queue is over its share of a node (see ``shares``), is taken out of that sum and limited separately.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.client import ClientChannel, ClientConnection
 from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
 from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 from brokers.embedded.engine.node.scheduler import Phase
 
@@ -30,14 +32,16 @@ NOTIFY_AFTER_S = 3.0
 LINK_BACKLOG_FRACTION = 1 / 16
 """Backlog at which a stalled link throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
 SLOW_LINKS_FACTOR = 4
-"""Limit on the backlog that is exempt from the node-wide throttle, as a multiple of ``Alarms.throttle_bytes``.
+"""Limit on a virtual host's backlog that is exempt from its throttle, as a multiple of ``Alarms.throttle_bytes``.
 
 It applies to stalled links that have a leader. Beyond it, the disks are slow for many publishers, and all of them
 have to wait.
 """
-LEADERLESS_MEMORY_FRACTION = 0.25
+UNAVAILABLE_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for the backlog of links without a leader. Clients that reconnect are not bounded by
-throttling, so publishes beyond this are rejected before they raise the memory alarm."""
+throttling, so publishes beyond this are rejected. Each virtual host's restricted queues may have half as much."""
+RESTRICTED_NOTIFY_AFTER_S = 0.5
+"""A restricted queue whose consumers keep up accepts messages again sooner, and only slows its publishers down."""
 
 
 @dataclass(slots=True)
@@ -64,27 +68,23 @@ class QueueBackpressure:
         self._stalled: list[QueueLink] = []
         self._restricted: set[ClientConnection] = set()
         self._leaderless_bytes = 0
+        self._restricted_bytes: Counter[str] = Counter()
         self._check_at = 0.0
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
 
-    @property
-    def exempt_bytes(self) -> int:
-        """The uncommitted bytes of stalled queues, which do not count toward the node-wide publish throttle."""
-        total = sum(link.publishes.backlog_bytes for link in self._stalled)
-        with_leader = sum(link.publishes.backlog_bytes for link in self._stalled if link.leader is not None)
-        return total - max(0, with_leader - SLOW_LINKS_FACTOR * self._alarms.throttle_bytes)
-
     def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
-        connection = channel.connection
-        if (
-            link.leader is None
-            and self._leaderless_bytes > self._alarms.memory_limit * LEADERLESS_MEMORY_FRACTION
-        ):
+        connection, limit = channel.connection, self._alarms.memory_limit * UNAVAILABLE_MEMORY_FRACTION
+        problem, held_bytes = "", 0
+        if link.leader is None and self._leaderless_bytes > limit:
+            problem, held_bytes = self._describe_leaderless(link), self._leaderless_bytes
+        elif link.publishes.restriction and self._restricted_bytes[connection.vhost] > limit / 2:
+            problem, held_bytes = link.publishes.restriction, self._restricted_bytes[connection.vhost]
+        if problem:
             connection.fail(
                 errors.resource_error(
-                    f"{self._directory.queue_name(link.group)} has no leader, and this node already holds "
-                    f"{self._leaderless_bytes} bytes for unavailable queues; publish again later"
+                    f"{problem}, and this node already holds {held_bytes} bytes for unavailable queues; "
+                    "publish again later"
                 )
             )
             return False
@@ -100,30 +100,58 @@ class QueueBackpressure:
             return
         self._check_at = now + CHECK_INTERVAL_S
         self._find_stalled(now)
-        self._leaderless_bytes = sum(
-            link.publishes.backlog_bytes for link in self._stalled if link.leader is None
-        )
-        is_over_limit = (
-            sum(link.publishes.backlog_bytes for link in self._stalled) > self._alarms.throttle_bytes
-        )
+        stalled_bytes = self._exempt_stalled()
         throttled: set[ClientConnection] = set()
         reasons: dict[ClientConnection, str] = {}
         for link in self._stalled:
             backlog = self._backlogs[link]
             link.is_congested = (
-                is_over_limit
+                bool(link.publishes.restriction)
+                or stalled_bytes[link.publishes.backlog] > self._alarms.throttle_bytes
                 or link.publishes.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
             )
             backlog.connections = {client for client in backlog.connections if client in self._connections}
             if link.is_congested:
                 throttled |= backlog.connections
+            reason = ""
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
-                reason = self._alarms.blocked or f"{self._directory.queue_name(link.group)} has no leader"
+                reason = self._alarms.blocked or self._describe_leaderless(link)
+            elif now - backlog.progress_at >= RESTRICTED_NOTIFY_AFTER_S:
+                reason = link.publishes.restriction or link.publishes.backlog.restriction
+            if reason:
                 reasons |= dict.fromkeys(backlog.connections | _awaiting_confirms(link), reason)
         previous, self._restricted = self._restricted, throttled | reasons.keys()
         # The order of a set depends on memory addresses, and a simulation must be reproducible.
         for connection in sorted(previous | self._restricted, key=lambda client: client.peer):
             connection.restrict(is_throttled=connection in throttled, reason=reasons.get(connection, ""))
+
+    def _describe_leaderless(self, link: QueueLink) -> str:
+        return f"{self._directory.queue_name(link.group)} has no leader"
+
+    def _exempt_stalled(self) -> Counter[VhostBacklog]:
+        """Take the stalled links out of their virtual hosts' backlogs, and return their bytes."""
+        for backlog in self._queues.publish_backlog.vhosts.values():
+            backlog.exempt_bytes = backlog.exempt_sent_bytes = 0
+        self._leaderless_bytes = 0
+        self._restricted_bytes.clear()
+        total, slow, slow_sent = Counter[VhostBacklog](), Counter[VhostBacklog](), Counter[VhostBacklog]()
+        for link in self._stalled:
+            publishes, backlog = link.publishes, link.publishes.backlog
+            total[backlog] += publishes.backlog_bytes
+            backlog.exempt_sent_bytes += publishes.sent_bytes
+            if link.leader is None:
+                self._leaderless_bytes += publishes.backlog_bytes
+            elif publishes.restriction:
+                self._restricted_bytes[backlog.usage.name] += publishes.backlog_bytes
+            else:
+                slow[backlog] += publishes.backlog_bytes
+                slow_sent[backlog] += publishes.sent_bytes
+        limit = SLOW_LINKS_FACTOR * self._alarms.throttle_bytes
+        for backlog, size in total.items():
+            backlog.exempt_bytes = size - max(0, slow[backlog] - limit)
+            backlog.exempt_sent_bytes -= max(0, slow_sent[backlog] - limit)
+            backlog.resume()
+        return total
 
     def _find_stalled(self, now: float) -> None:
         for link in self._stalled:
@@ -136,7 +164,7 @@ class QueueBackpressure:
             if link.leader is not None:
                 backlog.leader_seen_at = now
             self._backlogs[link] = backlog
-            if now - backlog.progress_at >= STALLED_AFTER_S:
+            if now - backlog.progress_at >= STALLED_AFTER_S or link.publishes.restriction:
                 self._stalled.append(link)
 
 

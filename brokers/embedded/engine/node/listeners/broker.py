@@ -8,12 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine import RABBITMQ_VERSION, __version__
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import PublishFlowControl, TimeSlice
 from brokers.embedded.engine.core.client import CompletionCallback
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.accounts import Account
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.oauth_settings import OAuthSettings
     from brokers.embedded.engine.node.listeners.token_logins import TokenLogins
     from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.shares import Shares
 
 
 CAPABILITIES = {
@@ -74,7 +76,7 @@ class ClientControls:
 
     connections: dict[Connection, str]
     flow: PublishFlowControl
-    input_memory: InputMemory
+    shares: Shares
     time_slice: TimeSlice
     revocation: Revocation
 
@@ -110,7 +112,8 @@ class NodeBroker:
         self.connections = connections
         """Open connections and their IDs."""
         self.flow = clients.flow
-        self.memory = clients.input_memory
+        self.memory = queues.memory.account
+        self.shares = clients.shares
         self.slice = clients.time_slice
         self.counters = Counters()
         self.traffic = PublishTraffic()
@@ -121,7 +124,15 @@ class NodeBroker:
             metadata, self._me, queues, backpressure, replies, self.firehose, self.traffic
         )
         self.topology = TopologyRequests(
-            cluster, service, queues, replies, connections, self.requests, self.counters, self.activity
+            cluster,
+            service,
+            queues,
+            replies,
+            connections,
+            self.requests,
+            self.counters,
+            self.activity,
+            self.shares,
         )
         self.subscriptions = Subscriptions(
             metadata, cluster.lease, queues, isolation, replies, self.topology, self.requests, self.activity
@@ -230,12 +241,16 @@ class NodeBroker:
                 self._create_console_vhost(connection, done)
                 return
             self._metadata.check_open(connection.principal, vhost)
+            self.shares.check_connection(vhost, connection.fixed_bytes)
             self.registry.admit_to_vhost(connection, vhost)
         except errors.AuthorizationPending as pending:
             pending.wait(partial(connection.call_isolated, self.open, connection, vhost, done))
         except AmqpError as error:
             done(error)
         else:
+            connection.on_admitted(vhost)
+            connection.owner.id = self.connections.get(connection, "")
+            self.shares.count_connection(vhost, connection.fixed_bytes, 1)
             self._update_tracing(connection, vhost)
             self.events.connection_opened(connection, vhost)
             done(None)
@@ -296,6 +311,8 @@ class NodeBroker:
         self.disconnect(lambda connection: connection.vhost not in ("", *LOCAL_VHOSTS), reason)
 
     def closed(self, connection: Connection) -> None:
+        if (vhost := connection.owner.usage.name) != BEFORE_LOGIN:
+            self.shares.count_connection(vhost, connection.fixed_bytes, -1)
         if connection in self.registry.by_vhost.get(connection.vhost, ()):
             self.events.connection_closed(connection)
         connection_id = self.registry.remove(connection)

@@ -74,6 +74,7 @@ class DirectConnection:
     def close(self) -> None:
         """Close the connection, which requeues its unacked messages."""
         self._connection.end("the management API request has ended")
+        self._connection.release_memory()
         self._scheduler.wake()
 
     def send(self, method: m.Method) -> None:

@@ -83,6 +83,7 @@ class Request:
         "failure",
         "is_nowait",
         "last_sent_at",
+        "on_end",
         "owner",
         "started_at",
         "user",
@@ -94,6 +95,7 @@ class Request:
         self._requests = requests
         self._done: Callable[..., None] | None = done
         self._withdraw: Withdraw = _nothing_to_withdraw
+        self.on_end: Callable[[], None] | None = None
         self.owner = owner
         self.user = ""
         """The user to whom the event exchange attributes the request's changes."""
@@ -160,6 +162,9 @@ class Request:
     def _end(self) -> None:
         self._done, self._withdraw = None, _nothing_to_withdraw
         self._requests.remove(self)
+        on_end, self.on_end = self.on_end, None
+        if on_end is not None:
+            on_end()
 
 
 class Requests:

@@ -46,6 +46,7 @@ from brokers.environment import env
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterLayer
     from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.shares import Shares
 
 
 CLIENT_DELETE_GRACE_S = 1.0
@@ -68,7 +69,9 @@ class TopologyRequests:
         requests: Requests,
         counters: Counters,
         activity: ClientActivity,
+        shares: Shares,
     ) -> None:
+        self._shares = shares
         self._metadata = cluster.metadata
         self._me = cluster.local.me.id
         self._loop = cluster.scheduler.loop
@@ -292,6 +295,11 @@ class TopologyRequests:
             request.mark_state_changed()
             then(result)
 
+        try:
+            request.on_end = request.on_end or self._shares.reserve_for_command(command)
+        except AmqpError as error:
+            request.finish(error)
+            return
         serial = self._submit(commands.performed_by(command, request.user), request.step(applied))
         request.wait_for(
             self._cluster, lambda: self._running_time() if self._service.withdraw(serial) else None

@@ -26,7 +26,7 @@ class TunnelHandshake(asyncio.Protocol):
         self,
         local: LocalNode,
         credentials: Credentials,
-        accept: Callable[[Admission], asyncio.Protocol],
+        accept: Callable[[Admission], asyncio.BaseProtocol],
         admission: Admission,
         challenge: auth.Challenge,
     ) -> None:

@@ -68,7 +68,9 @@ class WebSocketClient(AmqpSocket):
     def data_received(self, data: bytes) -> None:
         self.connection.counts.received += len(data)
         if not self.connection.is_closed and self._close is None:
+            self._undecoded_bytes += len(data)
             self.connection.call_isolated(self._receive, data)
+            self.connection.update_memory(self._count_buffered())
         self._wake()
 
     def _receive(self, data: bytes) -> None:
@@ -95,7 +97,7 @@ class WebSocketClient(AmqpSocket):
             offered = (name for name in self._endpoint.subprotocols if name in request.subprotocols)
             self._control_output.append(handshake.send(events.AcceptConnection(next(offered, None))))
             self._frames = handshake.connection
-        self._handshake = None
+        self._handshake, self._undecoded_bytes = None, 0
 
     def _authorize(self, request: events.Request) -> None:
         """Check the path and the origin. Raise ``RemoteProtocolError`` with the response."""
@@ -128,6 +130,8 @@ class WebSocketClient(AmqpSocket):
         if self._frames is None or self.connection.is_closed:
             return
         batch = list(islice(self._frames.events(), MAX_FRAMES_PER_BATCH))
+        if len(batch) < MAX_FRAMES_PER_BATCH:
+            self._undecoded_bytes = 0
         payloads, ping = [], None
         for event in batch:
             if isinstance(event, events.BytesMessage):

@@ -112,7 +112,17 @@ class MqttSessions:
         return self._broker.connections[connection]
 
     def submit(self, change: SessionChange, done: CompletionCallback) -> None:
-        self._changes.append((change, done))
+        try:
+            release = self._broker.shares.reserve_for_session(change)
+        except AmqpError as error:
+            self._scheduler.loop.call_soon(done, error)
+            return
+
+        def finish(error: AmqpError | None) -> None:
+            release()
+            done(error)
+
+        self._changes.append((change, finish))
         if not self._is_committing:
             self._is_committing = True
             self._scheduler.loop.call_soon(self._commit)

@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.routing.router import route
 from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.forwarder import Forwarder
@@ -33,6 +34,7 @@ from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 
 RETRY_DELAY_MS = 1_000
 """Delay before a rejected or unroutable dead letter is retried, if the queue's strategy requires a retry."""
+ROOM_POLL_INTERVAL_MS = 50
 TIME_SLICE_S = 0.005
 """Maximum time that one event loop iteration spends on the dead letters of a queue."""
 
@@ -59,7 +61,7 @@ class DeadLettering:
         self._reported_cycles: set[tuple[int, str]] = set()
         self._backoff = OverBudgetBackoff()
 
-    def send(self, leader: QueueLeader) -> None:
+    def send(self, leader: QueueLeader, backlog: VhostBacklog) -> None:
         """Publish the leader's pending dead letters for up to ``TIME_SLICE_S``."""
         info = self._metadata.state.by_group.get(leader.group)
         if info is None:
@@ -68,8 +70,10 @@ class DeadLettering:
         if publisher is None or publisher.leader is not leader:
             publisher = self._publishers[leader.group] = DeadLetterPublisher(leader, self._mark, self._guard)
         deadline = monotonic() + TIME_SLICE_S
+        publisher.wait_for_room(backlog)
         for message in leader.limits.take_dead_letters():
             self._publish(publisher, info, leader.limits.settings, message)
+            publisher.wait_for_room(backlog)
             if monotonic() >= deadline:
                 break
 
@@ -98,23 +102,27 @@ class DeadLettering:
         except WorkLimitExceeded as error:
             self._retain(publisher, info, message, error)
             return
-        if info.vhost in self._taps.by_vhost and (vhost := self._metadata.state.vhosts.get(info.vhost)):
-            self._taps.observe(
-                vhost, dead_letter.route, dead_letter.header, message.body, dead_letter.keys[1:]
-            )
         # The internal queue of a delayed exchange has the exchange's name, which a real queue may share.
         targets = [
             queue
             for queue in queues
             if queue.type == DELAY_QUEUE or not is_cycle(queue.name, dead_letter.deaths)
         ]
+        links = [self._link(queue) for queue in targets]
+        if publisher.forwarder.must_wait(links):
+            # A publish that the queue has rejected is not stored, and its publisher has received a nack.
+            publisher.leader.limits.wait_for_forwarder(RETRY_DELAY_MS, message.position)
+            return
+        if info.vhost in self._taps.by_vhost and (vhost := self._metadata.state.vhosts.get(info.vhost)):
+            self._taps.observe(
+                vhost, dead_letter.route, dead_letter.header, message.body, dead_letter.keys[1:]
+            )
         if len(targets) < len(queues):
             self._report_cycle(info, dead_letter)
         publisher.retries_rejected = settings.keeps_unroutable
         if not queues:
             publisher.on_rejected([message.position])
             return
-        links = [self._link(queue) for queue in targets]
         publisher.links.update(links)
         publisher.forwarder.forward(
             message.position, links, dead_letter.route, dead_letter.header, message.body
@@ -190,6 +198,10 @@ class DeadLetterPublisher:
         self.forwarder = Forwarder(self.on_confirmed, self.on_rejected, frees_space=True)
         self._mark = mark
         self._guard = guard
+
+    def wait_for_room(self, backlog: VhostBacklog) -> None:
+        if not self.forwarder.has_room(backlog):
+            self.leader.limits.wait_for_forwarder(ROOM_POLL_INTERVAL_MS)
 
     def on_confirmed(self, positions: list[int | None]) -> None:
         """Settle the messages whose dead letters are committed or have no target."""

@@ -42,12 +42,11 @@ A due time takes about 130 bytes.
 """
 MIN_SCHEDULE_SIZE = 1000
 """Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
-MAX_IN_FLIGHT = 2_000
-"""Maximum number of released but uncommitted messages per exchange."""
 TIME_SLICE_S = 0.005
 """Maximum time that one tick spends on all delayed exchanges together."""
 CONTINUE_DELAY_S = 0.005
 """Delay before the next slice if work remains."""
+RESTRICTED_BYTES_PER_MS = 10_000
 RETRY_DELAY_MS = 1_000
 """Delay before a message that a target queue rejected is retried."""
 
@@ -123,7 +122,7 @@ class DelayReleaser:
         """The positions that were published but are not yet committed by all target queues."""
         self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=True)
         self._backoff = backoff
-        self._paused_until = 0
+        self._paused_until = self._restricted_until = 0
 
     def turn(
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
@@ -142,13 +141,14 @@ class DelayReleaser:
             if clock() > deadline:
                 return True
             self._scan()
-        while len(self._forwarder.in_flight) < MAX_IN_FLIGHT and now >= self._paused_until:
+        backlog = self._queues.get_backlog(self._info.vhost)
+        while self._forwarder.has_room(backlog) and now >= max(self._paused_until, self._restricted_until):
             position = self._schedule.pop_due(now)
             if position is None:
                 return False
             if self.is_waiting(position):
                 try:
-                    self._release(position)
+                    self._release(position, now)
                 except WorkLimitExceeded as error:
                     self._retain(position, now, error)
             if clock() > deadline:
@@ -201,7 +201,7 @@ class DelayReleaser:
                 )
         self._cursor = end
 
-    def _release(self, position: int) -> None:
+    def _release(self, position: int, now: int) -> None:
         entry, base, _ = self._replica.state.locate(position)
         route, header, body = self._replica.read(entry).message(position - base)
         properties = decode_properties(header)
@@ -217,10 +217,14 @@ class DelayReleaser:
         if vhost is not None and self._info.name in vhost.exchanges:
             message_headers = MessageHeaders(properties, headers)
             targets = find_queues(vhost, self._info.name, key, lambda: message_headers, extra_keys)
+        links = [self._queues.link(queue) for queue in targets]
+        if self._forwarder.must_wait(links):
+            # Messages for other queues go first, and the pause limits how often a backlog is read in vain.
+            self._schedule.add(now + RETRY_DELAY_MS, position)
+            self._restricted_until = now + len(body) // RESTRICTED_BYTES_PER_MS
+            return
         self._in_flight.add(position)
-        self._forwarder.forward(
-            position, [self._queues.link(queue) for queue in targets], route, header, body
-        )
+        self._forwarder.forward(position, links, route, header, body)
 
     def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:

@@ -130,7 +130,9 @@ class QueueLifecycle:
 
     def on_dead_letters(self, leader: QueueLeader) -> None:
         """Publish the dead letters of a queue that this node leads."""
-        self._dead_letters.send(leader)
+        info = self._metadata.state.by_group.get(leader.group)
+        if info is not None:
+            self._dead_letters.send(leader, self._queues.get_backlog(info.vhost))
 
     def on_link_lost(self, group: int) -> None:
         """Disconnect the vhost's local clients, because an error has corrupted a queue's consumer state."""

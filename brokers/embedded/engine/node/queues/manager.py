@@ -39,7 +39,7 @@ from brokers.embedded.engine.core.session.copies import Copier
 from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
+from brokers.embedded.engine.core.session.link_publishes import PublishBacklog, VhostBacklog
 from brokers.embedded.engine.core.session.recorder import encode_consumer_identity
 from brokers.embedded.engine.node.cluster.peers import DELIVERY, SESSION
 from brokers.embedded.engine.node.queues.fences import Fences, QueueFaultGuard, report_queue_fault
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 
 TIME_SLICE_S = 0.005
 """Time limit for each kind of work per loop iteration, because one message may be routed to thousands of queues."""
+
+GROWTH_CHECK_BYTES: Final = 1 << 20
 
 _LEADER_MESSAGES: Final = frozenset(QueueLeader.handlers)
 _log = logging.getLogger(__name__)
@@ -110,6 +112,13 @@ class Queues:
         self.memory = memory
         self.entry_pool = memory.add_pool(ENTRY_POOL_BYTES)
         self.publish_backlog = PublishBacklog()
+        self.restrictions: dict[int, str] = {}
+        """Why the publishes to a queue must wait, by Raft group ID. See ``restrict``."""
+        self.unmeasured: dict[int, None] = {}
+        """The replicas whose size may have changed. ``Shares`` clears it."""
+        self.on_growth: Callable[[], object] = bool
+        """Called whenever this node's leaders have proposed ``GROWTH_CHECK_BYTES``."""
+        self._proposed_bytes = 0
         self.measurements = Measurements(time.monotonic)
         self.fences = Fences(self._local.me.id, self._on_fault)
         self.replicas: dict[int, QueueReplica] = {}
@@ -199,7 +208,7 @@ class Queues:
                 info.group,
                 info.name,
                 self._origin,
-                self.publish_backlog,
+                self.get_backlog(info.vhost),
                 send=self.send,
                 mark=self.schedule_flush,
                 congested=self._is_congested,
@@ -209,6 +218,8 @@ class Queues:
                 measurements=self.measurements,
             )
             self.links[info.group] = link
+            link.publishes.is_durable = info.home is None
+            link.publishes.restriction = self.restrictions.get(info.group, "")
             if is_session_queue(info.name):
                 link.publishes.copier = Copier(link, info, self._metadata)
             if (settings := self.settings(info.group)) is not None:
@@ -217,6 +228,18 @@ class Queues:
             if leader == self._me or leader in self._peers.links:
                 link.leader, link.term = leader, self.term_of(info.group)
         return link
+
+    def get_backlog(self, vhost: str) -> VhostBacklog:
+        return self.publish_backlog.get_vhost(self.memory.account.get_usage(vhost))
+
+    def restrict(self, restrictions: dict[int, str]) -> None:
+        """Hold back this node's publishes to the queues in ``restrictions``, and resume all others."""
+        previous, self.restrictions = self.restrictions, restrictions
+        for group in previous | restrictions:
+            link = self.links.get(group)
+            if link is not None and link.publishes.restriction != restrictions.get(group, ""):
+                link.publishes.restriction = restrictions.get(group, "")
+                link.schedule_flush()
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         if not self._guard.is_active() and consumer.channel.connection.vhost not in LOCAL_VHOSTS:
@@ -330,6 +353,7 @@ class Queues:
             group, state, self.clock, self._replication.log, self._replication, self.entry_pool
         )
         self._track_message_groups(self.replicas[group])
+        self.unmeasured[group] = None
 
     def _track_message_groups(self, replica: QueueReplica) -> None:
         """Make a replica index its messages by the queue's group header. Followers do too, for a fast failover."""
@@ -467,6 +491,7 @@ class Queues:
         """Mark a queue's statistics as outdated, because this node may no longer lead it."""
         self.changed_groups.add(group)
         self.stale_stats.add(group)
+        self.unmeasured[group] = None
 
     def confirm_leadership(self, replica: QueueReplica) -> bool:
         """Return whether this node's leadership is confirmed. If it is in doubt, start a confirmation."""
@@ -514,6 +539,7 @@ class Queues:
         leader.dispatcher.is_out_of_time = self._is_slice_over
         self._awaiting_resume.add(replica.group)
         self.changed_groups.add(replica.group)
+        self.unmeasured[replica.group] = None
         self.schedule_leader(replica)
 
     def _deduplication_rules(self, group: int) -> Mapping[str, DeduplicationRule]:
@@ -576,6 +602,7 @@ class Queues:
         if not isinstance(replica, DurableReplica):
             return
         multi = self._replication.multi
+        self.unmeasured[group] = None
         if group not in self.unsnapshotted:
             self.unsnapshotted[group] = now
         for entry in entries:
@@ -623,6 +650,7 @@ class Queues:
             self.fences.unfence(snapshot.group)
             with self.fences.guard(snapshot.group):
                 replica.restore(snapshot)
+                self.unmeasured[snapshot.group] = None
                 self._track_message_groups(replica)
 
     # -- peers ----------------------------------------------------------------------------------------
@@ -682,6 +710,9 @@ class Queues:
         See ``PublishBacklog.allow``.
         """
         self.publish_backlog.allow(allowance, max_allowance)
+        self.retry_publishes()
+
+    def retry_publishes(self) -> None:
         for link in self.links.values():
             if link.publishes.has_unsent_batches:
                 self.schedule_flush(link)
@@ -711,6 +742,9 @@ class Queues:
             self._is_loopback_busy = bool(self._loopback)
         if self._dirty_replicas:
             self._run_leaders()
+            if self._proposed_bytes >= GROWTH_CHECK_BYTES:
+                self._proposed_bytes = 0
+                self.on_growth()
         return True
 
     def _run_leaders(self) -> None:
@@ -767,7 +801,9 @@ class Queues:
                 self._suspend(replica)
                 return
             leader.proposed(index, answers)
+            self._proposed_bytes += len(payload)
         if isinstance(replica, TransientReplica) and replica.commit():
+            self.unmeasured[replica.group] = None
             has_more = True
         for node, message in leader.outbox.take():
             self.send(node, message)

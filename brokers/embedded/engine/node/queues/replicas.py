@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.queue.entries import (
     extend_checksum,
 )
 from brokers.embedded.engine.core.queue.journal import JournalApplied
+from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import Enqueued, QueueState, SettledRuns
 from brokers.embedded.engine.core.raft.records import (
@@ -47,6 +48,8 @@ ENTRY_POOL_BYTES: Final = 64 << 20
 """Size of the entry caches and decoded journals of all queues together, before scaling to the memory limit."""
 MAX_PACKED_BYTES: Final = 512
 """The largest object that CPython allocates in its own arenas."""
+RECIPIENT_BYTES: Final = 600
+"""The memory of the index of one MQTT session with a backlog, or of one retained message."""
 SEARCH_BATCH_ENTRIES: Final = 1000
 """Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
@@ -123,6 +126,13 @@ class QueueReplica:
     def memory_bytes(self) -> int:
         """Return a lower bound for the memory of this replica's messages and indexes."""
         return self.state.memory_bytes() + self._cached_bytes
+
+    def count_owned_bytes(self) -> int:
+        """Return the memory that only removing messages can free. Caches and the history's index are left out."""
+        state = self.state
+        recipients = None if self.leader is None else self.leader.dispatcher.recipients
+        recipient_bytes = 0 if recipients is None else RECIPIENT_BYTES * len(recipients.backlogs)
+        return state.memory_bytes() - RUN_BYTES * max(0, len(state.index) - state.messages) + recipient_bytes
 
     def _clear_cache(self) -> None:
         self._cache.clear()
@@ -408,6 +418,9 @@ class TransientReplica(QueueReplica):
     def memory_bytes(self) -> int:
         # The cache shares its large payloads with the log.
         return self.state.memory_bytes() + self._payloads.memory_bytes()
+
+    def count_owned_bytes(self) -> int:
+        return super().count_owned_bytes() + self._payloads.memory_bytes()
 
     def commit(self) -> bool:
         """Apply the proposed entries. Return whether there were any."""

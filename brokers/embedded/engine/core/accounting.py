@@ -1,0 +1,191 @@
+"""Records who uses a node's memory, disk space and sockets, and how much more each owner may use (decision 0135).
+
+A virtual host may use a multiple of the capacity that is still free, and an owner a multiple of the room that its
+virtual host has left. These are the dynamic thresholds of Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+Shared-Memory Packet Switches" (1998). The largest owner reaches its share first, some room always remains for
+smaller ones, and a single owner can use most of the capacity. No check depends on the number of owners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from sys import getsizeof
+from typing import Final, Literal
+
+OwnerKind = Literal["connection", "link", "queue", "publishes", "topology", "connections"]
+"""``publishes``, ``topology`` and ``connections`` (the fixed cost of all of them) exist once per virtual host."""
+
+BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
+"""The owners whose memory the node can free by closing them. They count as one kind."""
+VHOST_FACTOR: Final = 16
+"""A virtual host may use this multiple of the free capacity, which is 94% of it if the others are idle."""
+OWNER_FACTOR: Final = 8
+"""An owner is over its share above this multiple of its virtual host's room."""
+EVICTION_FACTOR: Final = 32
+"""A connection or link is closed above this multiple of its virtual host's room."""
+BEFORE_LOGIN: Final = ""
+"""Stands for the virtual host of the clients that have not opened one."""
+
+
+class ResourceAccount:
+    """The use of one resource of a node, by virtual host and owner. Sizes are in bytes, or in sockets."""
+
+    def __init__(self, capacity: int = 1 << 40) -> None:
+        self.capacity = capacity
+        self.guaranteed: dict[OwnerKind, int] = {}
+        """The total of each kind of owner that any virtual host may use, even beyond the capacity."""
+        self.has_several_vhosts = False
+        """A single virtual host need not leave room for others."""
+        self.used = 0
+        self.eviction_count = 0
+        self.vhosts: dict[str, VhostUsage] = {}
+
+    def get_usage(self, vhost: str) -> VhostUsage:
+        usage = self.vhosts.get(vhost)
+        if usage is None:
+            usage = self.vhosts[vhost] = VhostUsage(self, vhost)
+        return usage
+
+    def create_owner(self, vhost: str, kind: OwnerKind, name: str = "") -> Owner:
+        """Return an owner of size 0. Its only cleanup is ``resize(0)``."""
+        return Owner(self.get_usage(vhost), kind, name)
+
+    def get_shared_owner(self, vhost: str, kind: OwnerKind) -> Owner:
+        """Return the owner of a kind that exists once per virtual host."""
+        usage = self.get_usage(vhost)
+        if kind not in usage.shared_owners:
+            usage.shared_owners[kind] = Owner(usage, kind, "")
+        return usage.shared_owners[kind]
+
+
+class VhostUsage:
+    """One virtual host's part of an account."""
+
+    def __init__(self, account: ResourceAccount, name: str) -> None:
+        self.account = account
+        self.name = name
+        self.size = 0
+        self.consumer_count = 0
+        self.shared_owners: dict[OwnerKind, Owner] = {}
+        self._groups: dict[OwnerKind, OwnerGroup] = {}
+
+    @property
+    def room(self) -> int:
+        """The size that the virtual host can add before it reaches its share. It is negative beyond that."""
+        account = self.account
+        free = account.capacity - account.used
+        if self.name == BEFORE_LOGIN:
+            return free // 2 - self.size  # Any host can connect, so these clients get a third at most.
+        if not account.has_several_vhosts:
+            return free
+        return (VHOST_FACTOR * free - self.size) // (VHOST_FACTOR + 1)
+
+    def get_group(self, kind: OwnerKind) -> OwnerGroup:
+        group_kind: OwnerKind = "connection" if kind in BUFFER_KINDS else kind
+        if group_kind not in self._groups:
+            self._groups[group_kind] = OwnerGroup(group_kind)
+        return self._groups[group_kind]
+
+    def list_owners(self) -> list[Owner]:
+        return [owner for group in self._groups.values() for owner in group.owners]
+
+    def evict(self) -> None:
+        """Close the largest connections and links while they are far over their share.
+
+        Call this only where any connection may be closed. Clients that have not logged in are all small, and are
+        closed oldest first.
+        """
+        group, account = self.get_group("connection"), self.account
+        if not group.is_over_share(self, group.size, EVICTION_FACTOR, 0):
+            return
+        owners = list(group.owners)
+        if self.name != BEFORE_LOGIN:
+            owners.sort(key=_get_size, reverse=True)
+        margin = 0
+        for owner in owners:
+            if not owner.is_over_share(margin, EVICTION_FACTOR):
+                return
+            account.eviction_count += owner.evict()
+            # Freeing more than is needed spreads the cost of the search over many evictions.
+            margin = min(group.size // 16, account.capacity // 256)
+
+
+class OwnerGroup:
+    """The owners of one kind in a virtual host, except those of size 0."""
+
+    def __init__(self, kind: OwnerKind) -> None:
+        self.kind = kind
+        self.size = 0
+        self.owners: dict[Owner, None] = {}
+
+    def is_over_share(self, usage: VhostUsage, size: int, factor: int, added: int) -> bool:
+        """Return whether a member of ``size`` would exceed its share if it grew by ``added``."""
+        if self.size + added <= usage.account.guaranteed.get(self.kind, 0):
+            return False
+        return size + added > factor * (usage.room - added)
+
+
+class Owner:
+    """A connection, link or queue, or a kind of use that a virtual host has once.
+
+    The holder of the resource reports its current total with ``resize``, so a missed call cannot leak.
+    """
+
+    def __init__(self, usage: VhostUsage, kind: OwnerKind, name: str) -> None:
+        self.usage = usage
+        self.group = usage.get_group(kind)
+        self.kind = kind
+        self.name = name
+        self.id: int | str = ""
+        """The ID of the connection, or the Raft group of the queue."""
+        self.size = 0
+        self.evict: Callable[[], bool] = _cannot_evict
+        """Closes a connection or link, and resizes its owner. Returns False if it has shrunk without that."""
+
+    def resize(self, size: int) -> None:
+        delta = size - self.size
+        if not delta:
+            return
+        if not size:
+            del self.group.owners[self]
+        elif not self.size:
+            self.group.owners[self] = None
+        self.size = size
+        self.group.size += delta
+        self.usage.size += delta
+        self.usage.account.used += delta
+
+    def resize_and_evict(self, size: int) -> None:
+        """Resize a connection or link, and close the largest ones if it has grown too far. See ``evict``."""
+        has_grown = size > self.size
+        self.resize(size)
+        if has_grown and self.is_over_share(0, EVICTION_FACTOR):
+            self.usage.evict()
+
+    def is_over_share(self, added: int = 0, factor: int = OWNER_FACTOR) -> bool:
+        """Return whether the owner would exceed its share if it grew by ``added``."""
+        return self.group.is_over_share(self.usage, self.size, factor, added)
+
+    def describe_excess(self) -> str:
+        return f"uses {self.size} bytes, which is more than its share of this node's memory"
+
+
+def measure_table(table: object) -> int:
+    """Return the memory of a decoded field table, which can be 30 times its encoded size."""
+    size, pending = 0, [table]
+    while pending:
+        value = pending.pop()
+        size += getsizeof(value)
+        if isinstance(value, dict):
+            pending += [*value, *value.values()]
+        elif isinstance(value, list):
+            pending += value
+    return size
+
+
+def _get_size(owner: Owner) -> int:
+    return owner.size
+
+
+def _cannot_evict() -> bool:
+    return False

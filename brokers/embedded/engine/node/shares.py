@@ -1,0 +1,345 @@
+"""Keeps each virtual host and queue within its share of a node, so that no alarm has to block all publishers.
+
+``core.accounting`` defines the shares. Connections and links enforce their own. This module sets the capacities,
+measures the queues and the topology, and reports to all nodes which publishes must wait. See docs/isolation.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from heapq import nlargest
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+
+from brokers.embedded.engine.control.rows import Restriction
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, Owner, ResourceAccount
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.metadata.changes.mqtt import Connect, SessionChange, Subscribe
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.policies import MAX_BYTES
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.metadata.topology_size import QUEUE_MEMORY_BYTES, estimate_binding_memory
+from brokers.embedded.engine.node.cluster.peers import JSON
+from brokers.embedded.engine.node.queues.replicas import DurableReplica
+from brokers.embedded.engine.node.scheduler import Phase
+from brokers.embedded.engine.safe_log import RateLimit
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.listeners.amqp import ListenerConfig
+    from brokers.embedded.engine.node.queues.manager import Queues
+
+CAPACITY_FRACTION: Final = 0.9
+"""The owners may grow until the node has reached this fraction of its memory limit."""
+MIN_CAPACITY_BYTES: Final = 8 << 20
+MIN_GUARANTEED_BYTES: Final = 2 << 20
+SMALL_QUEUE_BYTES: Final = 64 << 10
+"""A queue with less memory is restricted only if it is transient, and its virtual host is far over its share."""
+HYSTERESIS_DIVISOR: Final = 16
+"""A restriction ends when there is room for this part of the queue's or the virtual host's size."""
+MAX_MEASURED_QUEUES: Final = 2000
+"""The number of queues that one update measures."""
+GUARANTEED_POLICIES: Final = 100
+"""This many policies are always accepted, because a policy can free memory."""
+_GROWING_COMMANDS: Final = frozenset(
+    {"declare_queue", "declare_exchange", "bind", "set_policy", "set_parameter"}
+)
+
+Resource = Literal["memory", "disk"]
+_log = logging.getLogger(__name__)
+_log.addFilter(RateLimit())
+
+
+class SharesReport(msgspec.Struct):
+    """The part of a node's accounts that concerns the publishers of all nodes."""
+
+    queues: dict[int, Resource] = {}
+    """The replicas that are over their share, by Raft group ID."""
+    stored: dict[str, int] = {}
+    """The bytes in the queues that the node leads, for each virtual host that has the limit ``max-bytes``."""
+
+
+@dataclass(slots=True)
+class _QueueOwners:
+    memory: Owner
+    disk: Owner
+    stored_bytes: int = 0
+    """The queue's part of ``Shares.stored``."""
+
+
+class Shares:
+    """Maintains a node's accounts of memory, disk space and sockets, and restricts the owners that exceed them."""
+
+    def __init__(self, cluster: ClusterLayer, queues: Queues, config: ListenerConfig) -> None:
+        self._metadata, self._peers, self._directory = cluster.metadata, cluster.peers, cluster.directory
+        self._me, self._log = cluster.local.me.id, cluster.replication.log
+        self._queues = queues
+        self._max_message_bytes = config.connection.max_message_size
+        self.memory, self.disk = queues.memory.account, ResourceAccount()
+        self.sockets = ResourceAccount(config.max_connections)
+        self.stored: Counter[str] = Counter()
+        """The bytes in the queues that this node leads, by virtual host."""
+        self.blocked_vhosts: dict[str, str] = {}
+        """The virtual hosts that have reached their limit ``max-bytes``, each with a reason for its publishers."""
+        self.is_disk_low = False
+        """True while so little disk space is left that the largest queues may not grow."""
+        self._disk_margin_bytes = 0
+        self._owners: dict[int, _QueueOwners] = {}
+        self._limits: dict[str, int] = {}
+        self._reserved: Counter[str] = Counter()
+        """The memory for the topology changes in progress, by virtual host."""
+        self.idle_bytes = 0
+        """The resident memory before any queue was loaded."""
+        self._unowned_samples: deque[int] = deque(maxlen=3)
+        self._report = SharesReport()
+        self._peer_reports: dict[int, tuple[object, SharesReport]] = {}
+        """Each peer's latest report, which is valid for as long as the peer link on which it arrived."""
+        queues.on_growth = self.update
+        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.update)
+
+    # -- capacities -----------------------------------------------------------------------------------
+
+    @property
+    def largest_vhost_bytes(self) -> int:
+        return max((usage.size for usage in self.memory.vhosts.values()), default=0)
+
+    def set_memory_capacity(self, resident_bytes: int, *, has_alarm: bool) -> None:
+        """Let the owners have the memory that the rest of the process does not need.
+
+        That rest is measured, so it also corrects the owners' estimates. Brief peaks are ignored.
+        """
+        limit, account = self._queues.memory.limit_bytes, self.memory
+        cached_bytes = self._log.stats().cached_bytes + self._queues.memory.pooled_bytes
+        self._unowned_samples.append(resident_bytes - cached_bytes - account.used)
+        unowned_bytes = max(self.idle_bytes, min(self._unowned_samples))
+        account.capacity = max(int(limit * CAPACITY_FRACTION) - unowned_bytes, limit // 4, MIN_CAPACITY_BYTES)
+        small, large = (max(MIN_GUARANTEED_BYTES, limit // divisor) for divisor in (64, 10))
+        buffers = large if has_alarm else small + self._max_message_bytes
+        account.guaranteed = {"connection": buffers, "queue": small, "topology": large, "connections": large}
+
+    def set_disk_capacity(self, room_bytes: int | None, margin_bytes: int) -> None:
+        """Set the space that is left before a disk alarm, or None during one.
+
+        A disk is large, so queues are restricted only in the last ``margin_bytes``.
+        """
+        self._disk_margin_bytes = 0 if room_bytes is None else margin_bytes
+        self.disk.capacity = self.disk.used + (1 << 60 if room_bytes is None else room_bytes)
+        self.disk.guaranteed = {"queue": margin_bytes // 16}
+
+    def check(self) -> None:
+        """Measure what changes slowly, and close what no longer fits. Called about twice a second."""
+        vhosts = self._metadata.state.vhosts
+        self._limits = {
+            name: limit for name, vhost in vhosts.items() if (limit := vhost.limits.get(MAX_BYTES, -1)) >= 0
+        }
+        for name in {**vhosts, **self.memory.vhosts}:
+            self._measure_topology(name)
+        for account in (self.memory, self.disk, self.sockets):
+            account.has_several_vhosts = len(vhosts) - (CONSOLE_VHOST in vhosts) > 1
+            for name in account.vhosts.keys() - vhosts.keys() - {BEFORE_LOGIN}:
+                if not account.vhosts[name].size:
+                    del account.vhosts[name]
+        backlogs = self._queues.publish_backlog.vhosts
+        for name in backlogs.keys() - self.memory.vhosts.keys():
+            del backlogs[name]
+        for usage in sorted(self.memory.vhosts.values(), key=lambda usage: -usage.size):
+            usage.evict()
+        self.update(is_forced=True)
+
+    # -- admission ------------------------------------------------------------------------------------
+
+    def check_connection(self, vhost: str, size: int) -> None:
+        """Raise ``AmqpError`` 530 if ``vhost`` may not have another connection of ``size`` bytes."""
+        if vhost == CONSOLE_VHOST:
+            return
+        if self.memory.get_shared_owner(vhost, "connections").is_over_share(size):
+            resource = "memory"
+        elif self.sockets.get_usage(vhost).room < 0:
+            resource = "connection limit"
+        else:
+            return
+        raise errors.not_allowed(
+            f"the connections of vhost '{vhost}' use their share of this node's {resource}; close some, "
+            "or connect to another node"
+        )
+
+    def count_connection(self, vhost: str, size: int, count: int) -> None:
+        for account, delta in ((self.memory, size * count), (self.sockets, count)):
+            owner = account.get_shared_owner(vhost, "connections")
+            owner.resize(owner.size + delta)
+
+    def reserve_for_command(self, command: Command) -> Callable[[], None] | None:
+        """Reserve memory for a metadata command that adds to the topology. See ``_reserve``."""
+        vhost = self._metadata.state.vhosts.get(str(command.get("vhost")))
+        if vhost is None or command["op"] not in _GROWING_COMMANDS:
+            return None
+        policy_count = len(vhost.policies) + len(vhost.operator_policies)
+        if command["op"] == "set_policy" and policy_count < GUARANTEED_POLICIES:
+            return None
+        return self._reserve(vhost.name, QUEUE_MEMORY_BYTES + len(str(command)))
+
+    def reserve_for_session(self, change: SessionChange) -> Callable[[], None]:
+        """Reserve memory for an MQTT session's new subscriptions, or for its record. See ``_reserve``."""
+        vhost, size = self._metadata.state.vhosts.get(change.vhost), 0
+        if vhost is not None and isinstance(change, Subscribe):
+            known = vhost.mqtt.subscriptions.get(change.client_id, ())
+            added = (item.topic_filter for item in change.added if item not in known)
+            size = sum(3 * estimate_binding_memory(name.replace("/", ".")) for name in added)
+        elif vhost is not None and isinstance(change, Connect):
+            previous = vhost.mqtt.find(change.client_id)
+            size = change.session.size - (previous.size if previous else 0)
+        return self._reserve(change.vhost, size)
+
+    def _reserve(self, vhost: str, size: int) -> Callable[[], None]:
+        """Charge a virtual host's topology with ``size`` more bytes until the returned function is called.
+
+        The node that receives a change decides, so that every replica can apply it. Raise ``AmqpError`` 406.
+        """
+        size = 0 if vhost == CONSOLE_VHOST else max(0, size)
+        if size and (owner := self._measure_topology(vhost)).is_over_share(size):
+            raise errors.precondition_failed(
+                f"the topology of vhost '{vhost}' {owner.describe_excess()}; delete queues, bindings or MQTT "
+                "sessions, or add memory"
+            )
+        self._add_reservation(vhost, size)
+        return partial(self._add_reservation, vhost, -size)
+
+    def _add_reservation(self, vhost: str, size: int) -> None:
+        self._reserved[vhost] += size
+        if not self._reserved[vhost]:
+            del self._reserved[vhost]
+
+    def _measure_topology(self, name: str) -> Owner:
+        vhost, owner = self._metadata.state.vhosts.get(name), self.memory.get_shared_owner(name, "topology")
+        owner.resize(0 if vhost is None else vhost.estimate_memory() + self._reserved[name])
+        return owner
+
+    # -- queues ---------------------------------------------------------------------------------------
+
+    def update(self, *, is_forced: bool = False) -> None:
+        """Measure the queues that have changed, and restrict the ones that are over their share."""
+        unmeasured, backlog = self._queues.unmeasured, self._queues.publish_backlog
+        for group in list(islice(unmeasured, MAX_MEASURED_QUEUES)):
+            del unmeasured[group]
+            self._measure_queue(group)
+        for name, part in backlog.vhosts.items():
+            # The queues of a fan-out share their unsent messages.
+            unsent_bytes = min(part.size - part.sent_bytes, backlog.window_bytes)
+            self.memory.get_shared_owner(name, "publishes").resize(part.sent_bytes + unsent_bytes)
+        self.is_disk_low = self.disk.capacity - self.disk.used < self._disk_margin_bytes
+        queues = self._find_over_share(self.disk, "disk") if self.is_disk_low else {}
+        report = SharesReport(
+            queues | self._find_over_share(self.memory, "memory"),
+            {name: self.stored[name] for name in self._limits},
+        )
+        previous, self._report = self._report, report
+        if report != previous or (is_forced and report != SharesReport()):
+            for peer in self._peers.links:
+                self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
+        if report != previous or is_forced:
+            self._apply()
+
+    def _measure_queue(self, group: int) -> None:
+        replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
+        owners = self._owners.get(group)
+        if owners is not None:
+            self.stored[owners.memory.usage.name] -= owners.stored_bytes
+            if (
+                replica is None
+                or info is None
+                or (owners.memory.usage.name, owners.memory.name) != (info.vhost, info.name)
+            ):
+                owners.memory.resize(0)
+                self._owners.pop(group).disk.resize(0)
+                owners = None
+        if replica is None or info is None:
+            return
+        if owners is None:
+            memory, disk = (
+                item.create_owner(info.vhost, "queue", info.name) for item in (self.memory, self.disk)
+            )
+            memory.id = disk.id = group
+            owners = self._owners[group] = _QueueOwners(memory, disk)
+        stored_bytes = replica.state.estimate_stored_bytes()
+        owners.memory.resize(replica.count_owned_bytes())
+        owners.disk.resize(stored_bytes if isinstance(replica, DurableReplica) else 0)
+        owners.stored_bytes = 0 if replica.leader is None else stored_bytes
+        self.stored[info.vhost] += owners.stored_bytes
+
+    def _find_over_share(self, account: ResourceAccount, resource: Resource) -> dict[int, Resource]:
+        groups: dict[int, Resource] = {}
+        for usage in account.vhosts.values():
+            queues = usage.get_group("queue")
+            if usage.name == CONSOLE_VHOST or not queues.is_over_share(usage, queues.size, 1, 0):
+                continue
+            is_exhausted = usage.room < -account.guaranteed.get("queue", 0)
+            for owner in queues.owners:
+                group = int(owner.id)
+                if resource == "memory" and owner.size < SMALL_QUEUE_BYTES:
+                    is_over = is_exhausted and not isinstance(
+                        self._queues.replicas.get(group), DurableReplica
+                    )
+                else:
+                    margin = min(owner.size, self._disk_margin_bytes) if resource == "disk" else owner.size
+                    is_over = owner.is_over_share(
+                        margin // HYSTERESIS_DIVISOR if group in self._report.queues else 0
+                    )
+                if is_over:
+                    groups[group] = resource
+        return groups
+
+    def on_peer_report(self, node: int, report: SharesReport) -> None:
+        self._peer_reports[node] = self._peers.links.get(node), report
+        self._apply()
+
+    def _apply(self) -> None:
+        """Restrict this node's publishers as the reports of all connected nodes require."""
+        reports = {
+            node: report
+            for node, (link, report) in self._peer_reports.items()
+            if self._peers.links.get(node) is link
+        } | {self._me: self._report}
+        restrictions = {
+            group: self._describe(group, node, resource)
+            for node, report in reports.items()
+            for group, resource in report.queues.items()
+        }
+        for group in restrictions.keys() - self._queues.restrictions.keys():
+            _log.warning("publishers blocked: %s", restrictions[group])
+        self._queues.restrict(restrictions)
+        blocked = {
+            name: f"vhost '{name}' has reached its limit {MAX_BYTES} of {limit}"
+            for name, limit in self._limits.items()
+            if sum(report.stored.get(name, 0) for report in reports.values())
+            >= limit - (limit // HYSTERESIS_DIVISOR if name in self.blocked_vhosts else 0)
+        }
+        previous, self.blocked_vhosts = self.blocked_vhosts, blocked
+        for name in blocked.keys() - previous.keys():
+            _log.warning("publishers blocked: %s", blocked[name])
+        for name in blocked | previous:
+            self._queues.get_backlog(name).restriction = blocked.get(name, "")
+        if previous.keys() - blocked.keys():
+            self._queues.retry_publishes()
+
+    def _describe(self, group: int, node: int, resource: Resource) -> str:
+        queue, noun = self._directory.queue_name(group), "disk space" if resource == "disk" else resource
+        return f"{queue} uses more than its share of the {noun} of {self._directory.node_name(node)}"
+
+    def list_restrictions(self, max_count: int) -> list[Restriction]:
+        """Return the restrictions that this node imposes: those of virtual hosts, then the largest queues."""
+        owners = [
+            (getattr(self._owners[group], resource), resource)
+            for group, resource in self._report.queues.items()
+            if group in self._owners
+        ]
+        largest = nlargest(max_count, owners, key=lambda item: item[0].size)
+        return [
+            *(Restriction(name, "", "max-bytes") for name in self.blocked_vhosts),
+            *(Restriction(owner.usage.name, owner.name, resource) for owner, resource in largest),
+        ][:max_count]
