@@ -304,7 +304,8 @@ def test_the_nodes_of_a_machine_share_its_limits(monkeypatch: pytest.MonkeyPatch
         ("MQ_DISK_FREE_LIMIT", "9", (50, 9)),
     ):
         monkeypatch.setenv(name, value)
-        assert ResourceLimits.from_environment(3, 7) == ResourceLimits(*expected)
+        limits = ResourceLimits.from_environment(3, 7)
+        assert (limits.memory_bytes, limits.disk_free_bytes) == expected
 
 
 def test_console_logging_copies_the_log(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -48,13 +48,12 @@ def test_delayed_exchange_named_like_the_queue_is_not_a_cycle() -> None:
     )
     leader = cast(QueueLeader, SimpleNamespace(group=queue.group, limits=limits))
     reached: list[str] = []
+    backlog = PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))
 
     def link(info: QueueInfo) -> QueueLink:
         reached.append(info.type)
-        return cast(QueueLink, MagicMock())
+        return cast(QueueLink, MagicMock(publishes=MagicMock(copier=None, backlog=backlog)))
 
     guard = Fences(1, lambda group, error: pytest.fail(repr(error))).guard
-    DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(
-        leader, PublishBacklog().get_vhost(ResourceAccount().get_usage("/"))
-    )
+    DeadLettering(cluster.metadata, link, lambda leader: None, guard, ExchangeTaps()).send(leader, backlog)
     assert reached == [DELAY_QUEUE]

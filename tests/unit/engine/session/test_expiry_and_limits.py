@@ -321,15 +321,17 @@ def test_late_ack_of_a_pending_dead_letter_is_ignored() -> None:
     assert len(queue.leader.dispatcher.settling) == 0
 
 
-def test_in_flight_dead_letters_are_limited_to_a_window() -> None:
+def test_dead_letters_wait_for_the_forwarder_and_keep_their_order() -> None:
     queue = Queue(dead_letter_exchange="dlx")
-    queue.publish(*[b"x"] * 3000)
-    queue.consume(credit=3000)
-    queue.settle(REJECT, *range(3000))
-    first = queue.take_dead_letters()
-    assert len(first) == 1024
-    queue.confirm_dead_letters(first[:500])
-    assert len(queue.take_dead_letters()) == 500
+    queue.publish(*[b"x"] * 4)
+    queue.consume(credit=4)
+    queue.settle(REJECT, *range(4))
+    limits = queue.leader.limits
+    sent, unsent = islice(limits.take_dead_letters(), 2)
+    limits.wait_for_forwarder(1000, unsent.position)
+    assert queue.take_dead_letters() == []
+    queue.confirm_dead_letters([sent])
+    assert [message.position for message in queue.take_dead_letters()] == [1, 2, 3]
 
 
 def test_dead_letters_are_built_lazily_without_rereading_their_entry() -> None:

@@ -217,7 +217,7 @@ def test_commit_publishes_then_acknowledges_then_answers() -> None:
     client.connection.channel.on_acked(1, 1)
     assert (client.replies(), len(client.broker.settled())) == ([], 1)
     waiters[0](True)
-    assert (client.replies(), client.broker.memory.used) == (["RECEIPT commit"], 0)
+    assert (client.replies(), client.connection.memory) == (["RECEIPT commit"], 0)
 
 
 def test_rejected_commit_acknowledges_nothing() -> None:
@@ -245,9 +245,9 @@ def test_commit_runs_in_time_slices() -> None:
     assert len(client.published()) == 5
 
 
-def test_transactions_are_limited_by_the_input_memory() -> None:
+def test_transactions_are_limited_by_the_share_of_the_connection() -> None:
     client = connected()
-    client.broker.memory.limit = 10_000
+    client.broker.memory.capacity = 10_000
     large = send(b"x" * 4000, transaction="t")
     assert client.replies(BEGIN, large, frame("ABORT", transaction="t"), BEGIN, large) == []
     assert client.replies(large, large) == ["ERROR resource_error"]
