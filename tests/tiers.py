@@ -25,6 +25,7 @@ FOLDER_TIERS: Final = {
     "peers": INTEGRATION,
     "browser": INTEGRATION,
     "cluster": INTEGRATION,
+    "isolation": INTEGRATION,
     "smoke": FAST,
     "sim": FAST,
     "console": FAST,

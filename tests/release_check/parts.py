@@ -74,6 +74,7 @@ FOLDERS: Final = (
     Folder("rabbitmq", ("peers/*",), (*PRODUCT, *DOCUMENTATION), shards=8),
     Folder("conformance", ("cluster/conformance/*",), PRODUCT),
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
+    Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*")),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
     Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
