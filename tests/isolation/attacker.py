@@ -23,7 +23,7 @@ BLOCKED_TIMEOUT_S: Final = 3.0
 CONCURRENT_LOGINS: Final = 64
 
 _REFUSAL: Final = re.compile(
-    rb"[A-Z_]{8,} - [ -~]+|(?<=\nmessage:)[ -~]+|HTTP/1.1 [45][ -~]+|\"reason\":[ -~]+"
+    rb"[A-Z]+_[A-Z]+ - [ -~]+|(?<=\nmessage:)[ -~]+|HTTP/1.1 [45][ -~]+|\"reason\":[ -~]+"
 )
 
 
@@ -92,7 +92,9 @@ class Attacker:
             async with self._logins:
                 client = await self._connect(operation.protocol)
                 await self._send(client, packets)
-                if mode is not Mode.ABANDONED:
+                if mode is Mode.ABANDONED:
+                    await asyncio.sleep(0.03)  # After an overflow of the listen backlog, a SYN waits for 1 s.
+                else:
                     await self._start_reading(client).wait()
                 if operation.is_dropped or mode is Mode.REPEATED:
                     self._close(client)

@@ -41,6 +41,8 @@ MESSAGE_BYTES: Final = 128 * MIB - KIB
 FRAME_BYTES: Final = 127 * KIB
 PACKET_BYTES: Final = 63 * KIB
 """The limit for the input before the login, for MQTT's control packets, and for STOMP's headers."""
+STOMP_BODY_BYTES: Final = 4 * MIB - KIB
+HANDSHAKE_FRAME_BYTES: Final = 3900
 ARGUMENTS_BYTES: Final = 7 * KIB
 CHANNELS: Final = 2046
 CONSUMERS: Final = 10_000
@@ -154,9 +156,9 @@ def _dense_table(size: int) -> dict[str, Any]:
     return {"a": [None] * size}
 
 
-def _declare(name: str = "q", *, is_durable: bool = True, **arguments: Any) -> bytes:
+def _declare(name: str = "q", **arguments: Any) -> bytes:
     table = {f"x-{key.replace('_', '-')}": value for key, value in arguments.items()}
-    return amqp(m.QueueDeclare(name, durable=is_durable, exclusive=False, arguments=table))
+    return amqp(m.QueueDeclare(name, durable=True, arguments=table))
 
 
 def _send(data: bytes, count: int = 1, protocol: Protocol = AMQP) -> Step:
@@ -167,13 +169,17 @@ def _fill(count: int, size: int, key: str = "q", exchange: str = "", **propertie
     return Step(AMQP, lambda _: amqp_publish(size, key, exchange, **properties), count)
 
 
-def _policy(name: str, definition: dict[str, Any], pattern: str = "^q", user: str = ATTACKER) -> bytes:
-    return wire.http_put(f"policies/{VHOST}/{name}", {"pattern": pattern, "definition": definition}, user)
+def _policy(name: str, definition: dict[str, Any]) -> bytes:
+    return wire.http_put(f"policies/{VHOST}/{name}", {"pattern": "^q", "definition": definition})
+
+
+def _parameter(component: str, number: int, value: dict[str, str]) -> bytes:
+    return wire.http_put(f"parameters/{component}/{VHOST}/p{number}", {"value": value})
 
 
 def _shovel(number: int, source: str) -> bytes:
     value = {"src-uri": source, "src-queue": "q", "dest-uri": remote_uri(), "dest-queue": "q"}
-    return wire.http_put(f"parameters/shovel/{VHOST}/s{number}", {"value": value})
+    return _parameter("shovel", number, value)
 
 
 def _subscribe(
@@ -201,9 +207,8 @@ DEEP_TOPIC: Final = "/".join("a" * 14)
 QUEUE: Final = (_send(_declare()),)
 BACKLOG: Final = (*QUEUE, _fill(20_000, 16))
 LARGE_BACKLOG: Final = (*QUEUE, _fill(150, MIB))
-DEAD_LETTERING: Final = _send(
-    _declare("dead") + _declare(dead_letter_exchange="", dead_letter_routing_key="dead")
-)
+DEAD_LETTER_ARGUMENTS: Final[dict[str, Any]] = {"dead_letter_exchange": "", "dead_letter_routing_key": "dead"}
+DEAD_LETTERING: Final = _send(_declare("dead") + _declare(**DEAD_LETTER_ARGUMENTS))
 FANOUT: Final = Step(AMQP, lambda n: _declare(f"q{n}") + amqp(m.QueueBind(f"q{n}", "amq.fanout")), 300)
 MANY_QUEUES: Final = Step(AMQP, lambda n: amqp(m.QueueDeclare(f"q{n}", durable=True, nowait=True)), 1000)
 DELAYED: Final = _send(
@@ -216,6 +221,7 @@ MANY_RETAINED: Final = (Step(MQTT, lambda n: mqtt_publish(f"{DEEP_TOPIC}/{n}", 1
 MQTT_FLOOD: Final = (Step(MQTT, lambda n: mqtt_publish(DEEP_TOPIC, 32 * KIB), 10_000),)
 MQTT_QOS1_FLOOD: Final = (Step(MQTT, lambda n: mqtt_publish(DEEP_TOPIC, 32 * KIB, 1, n), 10_000),)
 MQTT_BURST: Final = (Step(MQTT, lambda n: mqtt_publish(DEEP_TOPIC, KIB, 1, n), 20),)
+MQTT_ACKNOWLEDGEMENTS: Final = (Type.PUBACK, Type.PUBREC, Type.PUBREL, Type.PUBCOMP)
 CONSUME: Final = amqp(m.BasicConsume("q", "c"))
 STOMP_CONSUME: Final = stomp("SUBSCRIBE", id="c", destination="/amq/queue/q", ack="client")
 
@@ -223,16 +229,18 @@ STOMP_CONSUME: Final = stomp("SUBSCRIBE", id="c", destination="/amq/queue/q", ac
 AMQP_OPERATIONS: Final = (
     Operation("start-ok", AMQP, Access.ANONYMOUS,
               lambda n, size: wire.AMQP_HEADER + amqp(m.ConnectionStartOk(_dense_table(size)), channel=0),
-              max_size=PACKET_BYTES, is_login=True, is_buffered=True, is_repeatable=True),
+              max_size=HANDSHAKE_FRAME_BYTES, is_login=True, is_buffered=True, is_repeatable=True),
     Operation("connection", AMQP, Access.NONE, lambda n, size: wire.amqp_login(ATTACKER, _dense_table(size)),
-              max_size=PACKET_BYTES, max_count=CONNECTIONS, is_login=True, duration_s=2),
+              max_size=HANDSHAKE_FRAME_BYTES, max_count=CONNECTIONS, is_login=True, duration_s=2),
     Operation("connection-close", AMQP, Access.NONE,
               lambda n, _: wire.amqp_login(ATTACKER) + amqp(m.ConnectionClose(), m.ConnectionCloseOk(), channel=0),
               is_login=True, is_repeatable=True),
-    Operation("update-secret", AMQP, Access.NONE, lambda n, size: amqp(m.ConnectionUpdateSecret(bytes(size)), channel=0),
+    Operation("update-secret", AMQP, Access.NONE,
+              lambda n, size: amqp(m.ConnectionUpdateSecret(bytes(size)), channel=0),
               max_size=FRAME_BYTES, is_buffered=True),
     Operation("heartbeat", AMQP, Access.NONE, lambda n, _: HEARTBEAT, is_repeatable=True, connections=16),
-    Operation("channel", AMQP, Access.NONE, lambda n, _: _on_channel(n // 50), max_count=50 * CHANNELS, connections=50),
+    Operation("channel", AMQP, Access.NONE,
+              lambda n, _: _on_channel(n // 50), max_count=50 * CHANNELS, connections=50),
     Operation("channel-close", AMQP, Access.NONE, lambda n, _: _on_channel(0, m.ConfirmSelect(), m.ChannelClose()),
               is_repeatable=True),
     Operation("channel-error", AMQP, Access.NONE,
@@ -251,7 +259,8 @@ AMQP_OPERATIONS: Final = (
                                 m.ExchangeBind(f"x{n}", f"x{n - 1}" if n else "amq.fanout", nowait=True)),
               max_count=BINDINGS, after=(_fill(100, 16, "", "amq.fanout"),)),
     Operation("exchange-unbind", AMQP, Access.ALL,
-              lambda n, _: amqp(m.ExchangeBind("amq.fanout", "amq.topic"), m.ExchangeUnbind("amq.fanout", "amq.topic")),
+              lambda n, _: amqp(m.ExchangeBind("amq.fanout", "amq.topic"),
+                                m.ExchangeUnbind("amq.fanout", "amq.topic")),
               is_repeatable=True),
     Operation("queue", AMQP, Access.CONFIGURE,
               lambda n, size: amqp(m.QueueDeclare(f"q{n}", durable=True, nowait=True, arguments=_table(size))),
@@ -266,19 +275,23 @@ AMQP_OPERATIONS: Final = (
               lambda n, size: amqp(m.QueueBind("q", "amq.topic", f"{n}.#" + ".*" * (size // 2), nowait=True)),
               max_size=240, max_count=BINDINGS, connections=32, before=QUEUE, duration_s=2),
     Operation("headers-binding", AMQP, Access.ALL,
-              lambda n, size: amqp(m.QueueBind("q", "amq.headers", nowait=True, arguments={"n": n, **_table(size)})),
+              lambda n, size: amqp(m.QueueBind("q", "amq.headers", nowait=True,
+                                               arguments={"n": n, **_table(size)})),
               max_size=ARGUMENTS_BYTES, connections=32, before=QUEUE,
               after=(_fill(200, 16, "", "amq.headers", headers=_table(ARGUMENTS_BYTES)),)),
-    Operation("unbind", AMQP, Access.ALL, lambda n, _: amqp(m.QueueBind("q", "amq.topic"), m.QueueUnbind("q", "amq.topic")),
+    Operation("unbind", AMQP, Access.ALL,
+              lambda n, _: amqp(m.QueueBind("q", "amq.topic"), m.QueueUnbind("q", "amq.topic")),
               is_repeatable=True, before=QUEUE),
     Operation("publish", AMQP, Access.WRITE, lambda n, size: amqp_publish(size), prelude=amqp(m.ConfirmSelect()),
               max_size=MESSAGE_BYTES, max_count=UNLIMITED, is_buffered=True, connections=4, before=QUEUE),
     Operation("publish-4mib", AMQP, Access.WRITE, lambda n, size: amqp_publish(size), size=4 * MIB,
               is_repeatable=True, is_buffered=True, connections=32, before=QUEUE),
     Operation("publish-headers", AMQP, Access.WRITE,
-              lambda n, size: amqp_publish(0, "", "amq.headers", headers={"CC": ["q"] * 1024, **_dense_table(size)}),
-              max_size=FRAME_BYTES - 8 * KIB, before=(*QUEUE, _send(amqp(m.QueueBind("q", "amq.headers", arguments={"a": 1}))))),
-    Operation("publish-returned", AMQP, Access.WRITE, lambda n, _: amqp_publish(MIB), has_output=True, connections=64),
+              lambda n, size: amqp_publish(0, "", "amq.match", headers={"CC": ["q"] * 1024, **_dense_table(size)}),
+              max_size=FRAME_BYTES - 8 * KIB,
+              before=(*QUEUE, _send(amqp(m.QueueBind("q", "amq.match", arguments={"a": 1}))))),
+    Operation("publish-returned", AMQP, Access.WRITE,
+              lambda n, _: amqp_publish(MIB), has_output=True, connections=64),
     Operation("publish-transient", AMQP, Access.ALL, lambda n, size: amqp_publish(size),
               prelude=amqp(m.QueueDeclare("q", exclusive=True)), max_size=MIB, max_count=UNLIMITED),
     Operation("publish-fanout", AMQP, Access.WRITE, lambda n, size: amqp_publish(size, "", "amq.fanout"),
@@ -287,7 +300,7 @@ AMQP_OPERATIONS: Final = (
               lambda n, size: amqp_publish(size, "", "x", headers={"x-delay": 1500}),
               max_size=4 * MIB, max_count=UNLIMITED, before=(DELAYED,), duration_s=2),
     Operation("publish-overflow", AMQP, Access.WRITE, lambda n, size: amqp_publish(size), max_size=4 * MIB,
-              before=(_send(_declare("dead") + _declare(max_length=1, dead_letter_exchange="", dead_letter_routing_key="dead")),)),
+              before=(_send(_declare("dead") + _declare(max_length=1, **DEAD_LETTER_ARGUMENTS)),)),
     Operation("transaction", AMQP, Access.WRITE, lambda n, size: amqp_publish(size), prelude=amqp(m.TxSelect()),
               max_size=4 * MIB, max_count=UNLIMITED, before=QUEUE),
     Operation("commit", AMQP, Access.WRITE,
@@ -323,7 +336,7 @@ MQTT_OPERATIONS: Final = (
               max_size=PACKET_BYTES, is_login=True, is_dropped=True, duration_s=3),
     Operation("ping", MQTT, Access.NONE, lambda n, _: MQTT.barrier, has_output=True, connections=16),
     Operation("acknowledge", MQTT, Access.NONE,
-              lambda n, _: b"".join(MQTT5.acknowledge(kind, 1) for kind in (Type.PUBACK, Type.PUBREC, Type.PUBREL, Type.PUBCOMP)),
+              lambda n, _: b"".join(MQTT5.acknowledge(kind, 1) for kind in MQTT_ACKNOWLEDGEMENTS),
               is_repeatable=True),
     Operation("publish", MQTT, Access.WRITE, lambda n, size: mqtt_publish("t", size, 1, n),
               max_size=MESSAGE_BYTES, is_buffered=True, has_output=True),
@@ -355,14 +368,18 @@ MQTT_OPERATIONS: Final = (
               lambda n, _: MQTT5.subscribe(1, ["t"], 1) + MQTT5.unsubscribe(2, "t"), is_repeatable=True),
 )
 STOMP_OPERATIONS: Final = (
-    Operation("connect", STOMP, Access.ANONYMOUS, lambda n, size: wire.stomp_login("unknown", padding="\\" * (size // 2)),
+    Operation("connect", STOMP, Access.ANONYMOUS,
+              lambda n, size: wire.stomp_login("unknown", padding="\\" * (size // 2)),
               max_size=PACKET_BYTES, is_login=True, is_buffered=True),
-    Operation("disconnect", STOMP, Access.NONE, lambda n, _: wire.stomp_login(ATTACKER, "STOMP") + stomp("DISCONNECT"),
+    Operation("disconnect", STOMP, Access.NONE,
+              lambda n, _: wire.stomp_login(ATTACKER, "STOMP") + stomp("DISCONNECT"),
               is_login=True, is_repeatable=True),
-    Operation("send", STOMP, Access.WRITE, lambda n, size: stomp("SEND", b"x" * size, destination="/amq/queue/q", receipt=n),
-              max_size=MESSAGE_BYTES, is_buffered=True, has_output=True, before=QUEUE),
+    Operation("send", STOMP, Access.WRITE,
+              lambda n, size: stomp("SEND", b"x" * size, destination="/amq/queue/q", receipt=n),
+              max_size=STOMP_BODY_BYTES, is_buffered=True, has_output=True, before=QUEUE),
     Operation("send-headers", STOMP, Access.WRITE,
-              lambda n, size: stomp("SEND", b"", destination="/topic/t", **{f"h{i}": ":" * 25 for i in range(size // 66)}),
+              lambda n, size: stomp("SEND", b"", destination="/topic/t",
+                                    **{f"h{i}": ":" * 25 for i in range(size // 66)}),
               max_size=PACKET_BYTES),
     Operation("subscribe", STOMP, Access.ALL, lambda n, _: stomp("SUBSCRIBE", id=n, destination="/topic/#"),
               max_count=CONSUMERS, connections=8, after=(_fill(20, KIB, "t", "amq.topic"),)),
@@ -374,24 +391,27 @@ STOMP_OPERATIONS: Final = (
               prelude=STOMP_CONSUME, is_repeatable=True, before=BACKLOG),
     Operation("begin", STOMP, Access.NONE, lambda n, size: stomp("BEGIN", transaction=f"{n:0{size}}"),
               max_size=PACKET_BYTES, max_count=UNLIMITED),
-    Operation("transaction", STOMP, Access.NONE,
+    Operation("transaction", STOMP, Access.WRITE,
               lambda n, size: stomp("SEND", b"x" * size, destination="/topic/t", transaction="t"),
-              prelude=stomp("BEGIN", transaction="t"), max_size=4 * MIB, max_count=UNLIMITED),
+              prelude=stomp("BEGIN", transaction="t"), max_size=STOMP_BODY_BYTES, max_count=UNLIMITED),
     Operation("commit", STOMP, Access.WRITE,
-              lambda n, _: stomp("BEGIN", transaction="t") + stomp("SEND", destination="/topic/t", transaction="t") * 10_000
+              lambda n, _: stomp("BEGIN", transaction="t")
+              + stomp("SEND", destination="/topic/t", transaction="t") * 10_000
               + stomp("ABORT" if n % 2 else "COMMIT", transaction="t"), max_count=100),
 )
 WEBSOCKET_OPERATIONS: Final = (
     Operation("upgrade-host", WEB_MQTT, Access.ANONYMOUS, lambda n, size: wire.upgrade(_idna_label(size)),
               max_size=29 * KIB, is_login=True),
-    Operation("upgrade-headers", WEB_STOMP, Access.ANONYMOUS, lambda n, size: wire.upgrade(headers=b"a:b\r\n" * (size // 5)),
+    Operation("upgrade-headers", WEB_STOMP, Access.ANONYMOUS,
+              lambda n, size: wire.upgrade(headers=b"a:b\r\n" * (size // 5)),
               max_size=PACKET_BYTES, is_login=True, is_buffered=True, is_repeatable=True),
     Operation("upgrade-extensions", WEB_MQTT, Access.ANONYMOUS,
               lambda n, size: wire.upgrade(headers=b"Sec-WebSocket-Extensions: %b\r\n" % (b"a," * (size // 2))),
               max_size=PACKET_BYTES, is_login=True),
     Operation("binary", WEB_MQTT, Access.WRITE, lambda n, size: websocket_frame(mqtt_publish("t", size)),
               max_size=MESSAGE_BYTES, is_buffered=True),
-    Operation("ping", WEB_MQTT, Access.NONE, lambda n, _: websocket_frame(bytes(125), 0x89), has_output=True, connections=16),
+    Operation("ping", WEB_MQTT, Access.NONE,
+              lambda n, _: websocket_frame(bytes(125), 0x89), has_output=True, connections=16),
     Operation("continuation", WEB_STOMP, Access.NONE, lambda n, _: websocket_frame(b"\n", 0x00),
               prelude=websocket_frame(b"\n", 0x01), is_repeatable=True, connections=16),
     Operation("consume", WEB_STOMP, Access.READ,
@@ -405,14 +425,15 @@ HTTP_OPERATIONS: Final = (
               max_count=1, before=(DEAD_LETTERING, _fill(150, 4 * MIB)), duration_s=2),
     Operation("ttl-small", HTTP, Access.POLICYMAKER, lambda n, _: _policy("p", {"message-ttl": 1}),
               max_count=1, before=(DEAD_LETTERING, _fill(50_000, 16))),
-    Operation("shovel-unfinished", HTTP, Access.POLICYMAKER, lambda n, _: _shovel(n, remote_uri(110 * MIB, 1, False)),
+    Operation("shovel-unfinished", HTTP, Access.POLICYMAKER,
+              lambda n, _: _shovel(n, remote_uri(110 * MIB, 1, False)),
               max_count=3, duration_s=2),
     Operation("shovel-unconfirmed", HTTP, Access.POLICYMAKER, lambda n, _: _shovel(n, remote_uri(MIB, 50)),
               max_count=20, duration_s=2),
     Operation("shovel-idle", HTTP, Access.POLICYMAKER, lambda n, _: _shovel(n, remote_uri()),
               max_count=600, connections=8, max_files=1024, duration_s=5),
     Operation("federation", HTTP, Access.POLICYMAKER,
-              lambda n, _: wire.http_put(f"parameters/federation-upstream/{VHOST}/u{n}", {"value": {"uri": remote_uri()}}),
+              lambda n, _: _parameter("federation-upstream", n, {"uri": remote_uri()}),
               prelude=_policy("p", {"federation-upstream-set": "all"}), max_count=5, before=(FANOUT,),
               max_files=1024, duration_s=3),
 )

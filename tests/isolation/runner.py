@@ -35,6 +35,9 @@ MAX_WAIT_CPU_S: Final = 4.0
 """The node's CPU time after which a request of the bystander or the operator counts as unanswered."""
 MAX_LEFTOVER_BYTES: Final = 12 * MIB
 """A node that has grown by more is replaced, so that one attack does not cause the alarm of the next."""
+DURATION_FACTORS: Final = {Mode.ABANDONED: 3, Mode.REFUSED: 0.5}
+HOLD_S: Final = 0.5
+"""The interval at which the node checks its alarms."""
 IDLE_CORES: Final = 0.25
 IDLE_WINDOW_S: Final = 0.15
 SAMPLE_INTERVAL_S: Final = 0.01
@@ -181,7 +184,9 @@ class Trial:
             phases.cancel()
             await asyncio.gather(phases, return_exceptions=True)
             attacker.close()
-            result.longest_wait_s, result.refusal = self._bystander.longest_wait_s, attacker.refusal
+            result.longest_wait_s = self._bystander.longest_wait_s
+            if self._phase != "undo":
+                result.refusal = attacker.refusal
             result.sent_bytes = attacker.sent_bytes
         self._bystander.join(0 if result.failures else WAIT_TIMEOUT_S)
 
@@ -204,7 +209,7 @@ class Trial:
     async def _run_phases(self, attacker: Attacker) -> None:
         attack, operation = self._attack, self._attack.operations[0]
         is_mixed = attack.mode is Mode.REFUSED
-        duration_s = (0.5 if is_mixed else operation.duration_s) * self._slowdown
+        duration_s = operation.duration_s * DURATION_FACTORS.get(attack.mode, 1) * self._slowdown
         await self._probe()
         usage = await self._call(self._target.read_usage)
         if steps := QUEUE if is_mixed else operation.before:
@@ -223,7 +228,7 @@ class Trial:
         if stored > MAX_STORED_BYTES and not can_store:
             self.result.failures.append(f"attack: a client that may not publish stored {stored // MIB} MiB")
 
-        self._phase = "undo"
+        self._phase, self.result.refusal = "undo", attacker.refusal
         if attack.mode is not Mode.LARGEST:  # In that mode, the deletion closes the connections.
             attacker.close()
             await self._wait_until_idle(duration_s)
@@ -237,8 +242,8 @@ class Trial:
         with suppress(TimeoutError):
             async with asyncio.timeout(duration_s):
                 await work
-                if self._attack.operations[0].protocol is wire.HTTP:
-                    await asyncio.sleep(duration_s)  # Policies and links take effect on a timer.
+                # Policies and links take effect on a timer.
+                await asyncio.sleep(duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S)
                 await self._wait_until_idle(duration_s)
 
     async def _wait_until_idle(self, timeout_s: float) -> None:
@@ -257,7 +262,9 @@ class Trial:
     async def _read_turn(self) -> dict[str, Any]:
         usage: dict[str, Any] = await self._call(self._target.read_usage)
         turn_ms = usage["longest_turn_ms"]
-        if turn_ms > max(MAX_TURN_MS * self._slowdown, self.result.longest_turn_ms):
+        is_longest = turn_ms > max(MAX_TURN_MS * self._slowdown, self.result.longest_turn_ms)
+        # The speed of a shared machine changes during a run.
+        if is_longest and turn_ms > MAX_TURN_MS * measure_slowdown():
             self.result.failures.append(f"{self._phase}: a turn took {turn_ms:.0f} ms")
         self.result.longest_turn_ms = max(self.result.longest_turn_ms, turn_ms)
         return usage

@@ -91,8 +91,8 @@ def websocket_frame(payload: bytes, first_byte: int = 0x82) -> bytes:
     return bytes([first_byte]) + length + bytes(4) + payload
 
 
-def http_put(path: str, value: object, user: str = ATTACKER) -> bytes:
-    body, login = json.dumps(value).encode(), b64encode(f"{user}:{PASSWORD}".encode())
+def http_put(path: str, value: object) -> bytes:
+    body, login = json.dumps(value).encode(), b64encode(f"{ATTACKER}:{PASSWORD}".encode())
     return (
         b"PUT /api/%b HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %b\r\n"
         b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
@@ -133,7 +133,7 @@ def get_remote_port() -> int:
 
 
 def remote_uri(size: int = 0, count: int = 0, is_finished: bool = True) -> str:
-    """Return a URI at which each consumer gets ``count`` messages of ``size`` bytes, and no publish is confirmed."""
+    """Return a URI that delivers ``count`` messages of ``size`` bytes to each consumer, and confirms nothing."""
     return f"amqp://u:p@127.0.0.1:{get_remote_port()}/{size}-{count}-{is_finished:d}?heartbeat=0"
 
 
