@@ -42,7 +42,7 @@ class Attacker:
     async def run_steps(self, steps: Iterable[Step]) -> None:
         for step in steps:
             with suppress(OSError):
-                client = await self._log_in(step.protocol, OWNER)
+                client = await asyncio.wait_for(self._log_in(step.protocol, OWNER), 5 * BLOCKED_TIMEOUT_S)
                 is_done = self._start_reading(client, step.protocol.barrier_reply)
                 await self._send(
                     client, chain(map(step.encode, range(step.repeats)), [step.protocol.barrier])

@@ -211,6 +211,7 @@ DEAD_LETTER_ARGUMENTS: Final[dict[str, Any]] = {"dead_letter_exchange": "", "dea
 DEAD_LETTERING: Final = _send(_declare("dead") + _declare(**DEAD_LETTER_ARGUMENTS))
 FANOUT: Final = Step(AMQP, lambda n: _declare(f"q{n}") + amqp(m.QueueBind(f"q{n}", "amq.fanout")), 300)
 MANY_QUEUES: Final = Step(AMQP, lambda n: amqp(m.QueueDeclare(f"q{n}", durable=True, nowait=True)), 1000)
+MANY_EXCHANGES: Final = Step(AMQP, lambda n: amqp(m.ExchangeDeclare(f"q{n}", durable=True)), 300)
 DELAYED: Final = _send(
     amqp(m.ExchangeDeclare("x", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"}))
     + _declare()
@@ -434,7 +435,7 @@ HTTP_OPERATIONS: Final = (
               max_count=600, connections=8, max_files=1024, duration_s=5),
     Operation("federation", HTTP, Access.POLICYMAKER,
               lambda n, _: _parameter("federation-upstream", n, {"uri": remote_uri()}),
-              prelude=_policy("p", {"federation-upstream-set": "all"}), max_count=5, before=(FANOUT,),
+              prelude=_policy("p", {"federation-upstream-set": "all"}), max_count=5, before=(MANY_EXCHANGES,),
               max_files=1024, duration_s=3),
 )
 # fmt: on

@@ -72,7 +72,8 @@ class Target(Cluster):
     """One node with all listeners, a file descriptor limit, and the bystander's virtual host."""
 
     def __init__(self, home: Path, max_files: int) -> None:
-        self.ports = {name: free_port() for name in ("mqtt", "stomp", "web_mqtt", "web_stomp")}
+        ports = (port for port in iter(free_port, None) if port != wire.get_remote_port())
+        self.ports = {name: next(ports) for name in ("mqtt", "stomp", "web_mqtt", "web_stomp")}
         env = {f"MQ_{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
         super().__init__(home, 1, {**env, "MQ_TOTAL_MEMORY": str(MEMORY_BYTES)})
         self.name, self.max_files = self.names[0], max_files
@@ -174,7 +175,10 @@ class Trial:
             self._bystander.start()
             phases = asyncio.create_task(self._run_phases(attacker))
             try:
+                deadline = time.monotonic() + WAIT_TIMEOUT_S
                 while not phases.done():
+                    if time.monotonic() > deadline:
+                        raise TrialAborted(f"the attack did not end within {WAIT_TIMEOUT_S:g} s")
                     self._check_memory()
                     await asyncio.wait([phases], timeout=SAMPLE_INTERVAL_S)
                 phases.result()
@@ -243,7 +247,9 @@ class Trial:
             async with asyncio.timeout(duration_s):
                 await work
                 # Policies and links take effect on a timer.
-                await asyncio.sleep(duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S)
+                await asyncio.sleep(
+                    duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S
+                )
                 await self._wait_until_idle(duration_s)
 
     async def _wait_until_idle(self, timeout_s: float) -> None:

@@ -70,7 +70,7 @@ def mqtt_publish(topic: str, size: int, qos: int = 0, number: int = 0, is_retain
     return MQTT5.publish(topic, bytes(size), qos, number % 65_535 + 1, is_retained, False)
 
 
-def stomp_login(user: str, command: str = "CONNECT", **headers: object) -> bytes:
+def stomp_login(user: str, command: str = "CONNECT", **headers: Any) -> bytes:
     return stomp(command, accept_version="1.2", host=VHOST, login=user, passcode=PASSWORD, **headers)
 
 
