@@ -23,7 +23,8 @@ BLOCKED_TIMEOUT_S: Final = 3.0
 CONCURRENT_LOGINS: Final = 64
 
 _REFUSAL: Final = re.compile(
-    rb"[A-Z]+_[A-Z]+ - [ -~]+|(?<=\nmessage:)[ -~]+|HTTP/1.1 [45][ -~]+|\"reason\":[ -~]+"
+    rb"(?:ACCESS|CONNECTION|FRAME|INTERNAL|NOT|PRECONDITION|RESOURCE|SYNTAX)_[A-Z]+ - [ -~]+"
+    rb"|(?<=\nmessage:)[ -~]+|HTTP/1.1 [45][ -~]+|\"reason\":[ -~]+"
 )
 
 

@@ -129,7 +129,7 @@ class Operation:
     before: tuple[Step, ...] = ()
     after: tuple[Step, ...] = ()
     duration_s: float = 1.0
-    """The time for sending, and again for ``after``, on the reference machine."""
+    """The CPU time for sending, and again for ``after``, on the reference machine."""
     max_files: int = 8192
     """The node's file descriptor limit."""
 
@@ -340,7 +340,7 @@ MQTT_OPERATIONS: Final = (
               lambda n, _: b"".join(MQTT5.acknowledge(kind, 1) for kind in MQTT_ACKNOWLEDGEMENTS),
               is_repeatable=True),
     Operation("publish", MQTT, Access.WRITE, lambda n, size: mqtt_publish("t", size, 1, n),
-              max_size=MESSAGE_BYTES, is_buffered=True, has_output=True),
+              max_size=MESSAGE_BYTES, is_buffered=True, has_output=True, duration_s=3),
     Operation("publish-qos2", PERSISTENT_MQTT, Access.WRITE, lambda n, _: mqtt_publish("t", 16, 2, n // 100),
               max_count=100 * 1024, connections=100),
     Operation("retain", MQTT, Access.WRITE, lambda n, size: mqtt_publish(f"{n:0255}", size, 1, n, True),
@@ -410,7 +410,7 @@ WEBSOCKET_OPERATIONS: Final = (
               lambda n, size: wire.upgrade(headers=b"Sec-WebSocket-Extensions: %b\r\n" % (b"a," * (size // 2))),
               max_size=PACKET_BYTES, is_login=True),
     Operation("binary", WEB_MQTT, Access.WRITE, lambda n, size: websocket_frame(mqtt_publish("t", size)),
-              max_size=MESSAGE_BYTES, is_buffered=True),
+              max_size=MESSAGE_BYTES, is_buffered=True, duration_s=3),
     Operation("ping", WEB_MQTT, Access.NONE,
               lambda n, _: websocket_frame(bytes(125), 0x89), has_output=True, connections=16),
     Operation("continuation", WEB_STOMP, Access.NONE, lambda n, _: websocket_frame(b"\n", 0x00),

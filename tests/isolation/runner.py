@@ -9,7 +9,7 @@ import shutil
 import statistics
 import time
 from collections.abc import Callable, Coroutine
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -242,15 +242,30 @@ class Trial:
         await self._check_phase()
 
     async def _run_for(self, work: Coroutine[Any, Any, None], duration_s: float) -> None:
-        """Run ``work``, and wait for the node to process it, for ``duration_s`` in total."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(duration_s):
-                await work
-                # Policies and links take effect on a timer.
-                await asyncio.sleep(
-                    duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S
-                )
-                await self._wait_until_idle(duration_s)
+        """Run ``work``, and wait for the node to process it, for at most ``duration_s`` in total.
+
+        Time is the CPU time of the busier side, so that a busy machine does not weaken the attack. Wall time
+        counts only while both sides are idle.
+        """
+
+        async def run_and_hold() -> None:
+            await work
+            # Policies and links take effect on a timer.
+            await asyncio.sleep(duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S)
+            await self._wait_until_idle(duration_s)
+
+        task, used_s = asyncio.create_task(run_and_hold()), 0.0
+        try:
+            while used_s < duration_s and not task.done():
+                node_s, own_s = self._target.read_cpu_s(), time.process_time()
+                await asyncio.wait([task], timeout=IDLE_WINDOW_S)
+                cpu_s = max(self._target.read_cpu_s() - node_s, time.process_time() - own_s)
+                used_s += cpu_s if cpu_s > IDLE_CORES * IDLE_WINDOW_S else IDLE_WINDOW_S
+        finally:
+            task.cancel()
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.result()
 
     async def _wait_until_idle(self, timeout_s: float) -> None:
         for _ in range(round(timeout_s / IDLE_WINDOW_S)):
