@@ -134,6 +134,11 @@ class Operation:
     """The node's file descriptor limit."""
 
     @property
+    def has_background_work(self) -> bool:
+        """Whether the node may look idle before it is done, because it waits for a timer or for the disk."""
+        return self.protocol is HTTP or self.before is RETAINED
+
+    @property
     def modes(self) -> list[Mode]:
         rules = {
             Mode.LARGEST: self.max_size,
@@ -432,7 +437,7 @@ HTTP_OPERATIONS: Final = (
     Operation("shovel-unconfirmed", HTTP, Access.POLICYMAKER, lambda n, _: _shovel(n, remote_uri(MIB, 50)),
               max_count=20, duration_s=2),
     Operation("shovel-idle", HTTP, Access.POLICYMAKER, lambda n, _: _shovel(n, remote_uri()),
-              max_count=600, connections=8, max_files=1024, duration_s=5),
+              max_count=600, connections=8, max_files=1024, duration_s=8),
     Operation("federation", HTTP, Access.POLICYMAKER,
               lambda n, _: _parameter("federation-upstream", n, {"uri": remote_uri()}),
               prelude=_policy("p", {"federation-upstream-set": "all"}), max_count=5, before=(MANY_EXCHANGES,),

@@ -103,6 +103,11 @@ class Target(Cluster):
     def read_cpu_s(self) -> float:
         return cpu_seconds(self.pid(self.name))
 
+    def read_busy_s(self) -> float:
+        """Return the CPU time, plus the time that the event loop has waited for a core."""
+        path = Path(f"/proc/{self.pid(self.name)}/schedstat")
+        return self.read_cpu_s() + (int(path.read_text().split()[1]) / 1e9 if path.exists() else 0)
+
 
 class Runner:
     """Reuses one node for as long as the attacks leave it healthy. Call ``close`` at the end."""
@@ -250,17 +255,18 @@ class Trial:
 
         async def run_and_hold() -> None:
             await work
-            # Policies and links take effect on a timer.
-            await asyncio.sleep(duration_s if self._attack.operations[0].protocol is wire.HTTP else HOLD_S)
+            await asyncio.sleep(duration_s if self._attack.operations[0].has_background_work else HOLD_S)
             await self._wait_until_idle(duration_s)
 
         task, used_s = asyncio.create_task(run_and_hold()), 0.0
         try:
             while used_s < duration_s and not task.done():
                 node_s, own_s = self._target.read_cpu_s(), time.process_time()
+                busy_s = self._target.read_busy_s()
                 await asyncio.wait([task], timeout=IDLE_WINDOW_S)
                 cpu_s = max(self._target.read_cpu_s() - node_s, time.process_time() - own_s)
-                used_s += cpu_s if cpu_s > IDLE_CORES * IDLE_WINDOW_S else IDLE_WINDOW_S
+                is_busy = max(cpu_s, self._target.read_busy_s() - busy_s) > IDLE_CORES * IDLE_WINDOW_S
+                used_s += cpu_s if is_busy else IDLE_WINDOW_S
         finally:
             task.cancel()
         await asyncio.wait([task])
@@ -269,9 +275,9 @@ class Trial:
 
     async def _wait_until_idle(self, timeout_s: float) -> None:
         for _ in range(round(timeout_s / IDLE_WINDOW_S)):
-            cpu_s = self._target.read_cpu_s()
+            busy_s = self._target.read_busy_s()
             await asyncio.sleep(IDLE_WINDOW_S)
-            if self._target.read_cpu_s() - cpu_s < IDLE_CORES * IDLE_WINDOW_S:
+            if self._target.read_busy_s() - busy_s < IDLE_CORES * IDLE_WINDOW_S:
                 return
 
     async def _check_phase(self) -> dict[str, Any]:
