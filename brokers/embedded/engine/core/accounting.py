@@ -23,6 +23,8 @@ OWNER_FACTOR: Final = 8
 """An owner is over its share above this multiple of its virtual host's room."""
 EVICTION_FACTOR: Final = 32
 """A connection or link is closed above this multiple of its virtual host's room."""
+RESERVATION_CHECKS: Final = 10
+"""About five seconds."""
 BEFORE_LOGIN: Final = ""
 """Stands for the virtual host of the clients that have not opened one."""
 
@@ -89,6 +91,15 @@ class VhostUsage:
     def list_owners(self) -> list[Owner]:
         return [owner for group in self._groups.values() for owner in group.owners]
 
+    def check(self) -> None:
+        """Expire the reservations of slow or abandoned messages, and ``evict``. Call this periodically."""
+        reservations = self.get_group("connection").reservations
+        for owner in list(reservations):
+            reservations[owner] -= 1
+            if not reservations[owner]:
+                owner.end_reservation()
+        self.evict()
+
     def evict(self) -> None:
         """Close the largest connections and links while they are far over their share.
 
@@ -100,7 +111,7 @@ class VhostUsage:
             return
         owners = list(group.owners)
         if self.name != BEFORE_LOGIN:
-            owners.sort(key=_get_size, reverse=True)
+            owners.sort(key=_get_unreserved_size, reverse=True)
         margin = 0
         for owner in owners:
             if not owner.is_over_share(margin, EVICTION_FACTOR):
@@ -117,10 +128,13 @@ class OwnerGroup:
         self.kind = kind
         self.size = 0
         self.owners: dict[Owner, None] = {}
+        self.reserved_size = 0
+        self.reservations: dict[Owner, int] = {}
+        """The number of periodic checks after which each reservation expires."""
 
     def is_over_share(self, usage: VhostUsage, size: int, factor: int, added: int) -> bool:
         """Return whether a member of ``size`` would exceed its share if it grew by ``added``."""
-        if self.size + added <= usage.account.guaranteed.get(self.kind, 0):
+        if self.size - self.reserved_size + added <= usage.account.guaranteed.get(self.kind, 0):
             return False
         return size + added > factor * (usage.room - added)
 
@@ -139,6 +153,7 @@ class Owner:
         self.id: int | str = ""
         """The ID of the connection, or the Raft group of the queue."""
         self.size = 0
+        self.reserved_size = 0
         self.evict: Callable[[], bool] = _cannot_evict
         """Closes a connection or link, and resizes its owner. Returns False if it has shrunk without that."""
 
@@ -150,6 +165,8 @@ class Owner:
             del self.group.owners[self]
         elif not self.size:
             self.group.owners[self] = None
+        if size < self.reserved_size:
+            self.end_reservation()
         self.size = size
         self.group.size += delta
         self.usage.size += delta
@@ -164,7 +181,29 @@ class Owner:
 
     def is_over_share(self, added: int = 0, factor: int = OWNER_FACTOR) -> bool:
         """Return whether the owner would exceed its share if it grew by ``added``."""
-        return self.group.is_over_share(self.usage, self.size, factor, added)
+        return self.group.is_over_share(self.usage, self.size - self.reserved_size, factor, added)
+
+    def reserve_message(self, size: int) -> bool:
+        """Charge a large message before it is read, and return True, unless it has to wait for memory.
+
+        The room must also suffice for the message's later copies, but a virtual host may always receive one
+        message. The reservation does not count toward an eviction until ``end_reservation``, or until it expires.
+        """
+        self.end_reservation()
+        usage, group = self.usage, self.group
+        if group.reservations and usage.room - size < min(OWNER_FACTOR * size, usage.account.capacity // 3):
+            return False
+        self.resize(self.size + size)
+        self.reserved_size = size
+        group.reserved_size += size
+        group.reservations[self] = RESERVATION_CHECKS
+        return True
+
+    def end_reservation(self) -> None:
+        if self.reserved_size:
+            self.group.reserved_size -= self.reserved_size
+            self.reserved_size = 0
+            del self.group.reservations[self]
 
     def describe_excess(self) -> str:
         return f"uses {self.size} bytes, which is more than its share of this node's memory"
@@ -183,8 +222,8 @@ def measure_table(table: object) -> int:
     return size
 
 
-def _get_size(owner: Owner) -> int:
-    return owner.size
+def _get_unreserved_size(owner: Owner) -> int:
+    return owner.size - owner.reserved_size
 
 
 def _cannot_evict() -> bool:

@@ -130,7 +130,7 @@ class Alarms:
             self._flow.hold(self.blocked)
         else:
             self._flow.release(RESUME_BATCH_SIZE)
-        self._flow.admit_messages(self._scheduler.running_time())
+        self._flow.admit_messages()
 
     def _find_throttled(self) -> list[str]:
         """Return the virtual hosts that have more than an equal part of too large a backlog."""

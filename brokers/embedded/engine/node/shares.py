@@ -149,7 +149,7 @@ class Shares:
         for name in backlogs.keys() - self.memory.vhosts.keys():
             del backlogs[name]
         for usage in sorted(self.memory.vhosts.values(), key=lambda usage: -usage.size):
-            usage.evict()
+            usage.check()
         self.update(is_forced=True)
 
     # -- admission ------------------------------------------------------------------------------------

@@ -6,10 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from brokers.embedded.engine.core.accounting import ResourceAccount
+from brokers.embedded.engine.core.accounting import RESERVATION_CHECKS, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
-from brokers.embedded.engine.core.amqp.limits import MEMORY_WAIT_S
 from tests.unit.engine.amqp.recording import Client, open_client, publish
 
 MIB = 1 << 20
@@ -38,14 +37,14 @@ def was_closed(client: Client) -> bool:
 
 
 def test_a_large_message_waits_until_another_one_is_complete() -> None:
-    first, second, small = clients_sharing_memory(3, 3 * MIB)
+    first, second, small = clients_sharing_memory(3, 5 * MIB)
     first_rest, second_rest = start_message(first, 2 * MIB), start_message(second, 2 * MIB)
     assert (first.connection.is_paused, second.connection.is_paused) == (False, True)
     small.receive(publish(1, b"x"))
     assert len(small.broker.calls_of("publish")) == 1
 
     first.receive(first_rest)
-    first.broker.flow.admit_messages(first.now)
+    first.broker.flow.admit_messages()
     second.receive(second_rest)
     assert len(second.broker.calls_of("publish")) == 1
     assert not any(map(was_closed, (first, second, small)))
@@ -55,9 +54,10 @@ def test_an_abandoned_message_is_evicted_for_one_that_has_waited() -> None:
     hoarder, honest = clients_sharing_memory(2, 3 * MIB)
     start_message(hoarder, 2 * MIB)
     rest = start_message(honest, 3 * MIB // 2)
-    for now in (0, MEMORY_WAIT_S):
-        assert not was_closed(hoarder)
-        honest.broker.flow.admit_messages(now)
+    for _ in range(RESERVATION_CHECKS + 1):
+        assert not was_closed(hoarder) or honest.connection.owner.reserved_size
+        hoarder.connection.owner.usage.check()
+        honest.broker.flow.admit_messages()
     honest.receive(rest)
     assert (was_closed(hoarder), was_closed(honest)) == (True, False)
     assert len(honest.broker.calls_of("publish")) == 1

@@ -63,17 +63,18 @@ def test_a_large_message_waits_until_it_fits_in_the_share_of_the_link() -> None:
         body, account = bytes(2 << 20), ResourceAccount(2 << 20)
         method = method_frame(1, m.BasicReturn(312, "", "", ""))[7:-1]
         frames = content_frames(1, method, encode_header(BasicProperties(), len(body)), body, FRAME_MAX)
+        account.create_owner("/", "link").reserve_message(1)
         client = receive(b"".join(frames), Turnstile(), account.create_owner("/", "link"))
         client.on_message = on_message = Mock()
         for _ in range(100):
             await asyncio.sleep(0)
         on_message.assert_not_called()
         assert client.is_awaiting_memory
-        account.capacity = 4 << 20
+        account.capacity = 8 << 20
         with pytest.raises(LinkError, match="closed"):
             await client.wait_for_failure()
         on_message.assert_called_once()
-        assert account.used == 0
+        assert account.used == 1
 
     asyncio.run(run())
 

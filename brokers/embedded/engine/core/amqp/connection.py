@@ -196,7 +196,7 @@ class Connection:
         self._awaited_bytes = 0
         """The size of the next message while it waits for memory."""
         self._reserved_bytes = 0
-        """The size of a large packet that is being read."""
+        """The size of a large message that is admitted, but is not part of ``memory``."""
         self._is_admitted = False
         """True if the message that has waited for memory may proceed."""
         self._backlog_bytes = 0
@@ -348,23 +348,23 @@ class Connection:
 
         A connection that holds other messages does not wait, because it could be waiting for itself.
         """
-        is_admitted, self._is_admitted = self._is_admitted, False
-        if is_admitted or self.memory > LARGE_BYTES or not self.owner.is_over_share(size):
+        is_admitted, self._is_admitted, self._reserved_bytes = self._is_admitted, False, 0
+        if is_admitted or self.memory > LARGE_BYTES or self.owner.reserve_message(size):
             return True
         self._awaited_bytes, self.is_stalled = size, True
         self.broker.flow.await_memory(self)
         return False
 
-    def resume_message(self, *, is_forced: bool) -> bool:
+    def resume_message(self) -> bool:
         """Continue with the message that waits for memory, if it fits now. Return whether the wait has ended."""
         if self.is_closed:
             return True
-        if not (is_forced or self.is_released) and self.owner.is_over_share(self._awaited_bytes):
-            return False
-        self._is_admitted, self.is_stalled = True, False
-        self._reserved_bytes = self._awaited_bytes  # The input may have to wait for a time slice.
+        if not self.is_released:
+            if not self.owner.reserve_message(self._awaited_bytes):
+                return False
+            self._is_admitted, self._reserved_bytes = True, self._awaited_bytes
+        self.is_stalled = False
         self.resume_input()
-        self.update_memory(self._buffered_bytes)
         return True
 
     def take_output(self) -> list[bytes | memoryview]:
@@ -526,7 +526,9 @@ class Connection:
         self.close_if_pending()
         time_slice.served.add(self)
         self._input_started_at = time_slice.clock()
-        buf, self._reserved_bytes = self._read_buffer.take(), 0
+        buf = self._read_buffer.take()
+        if not self._is_admitted:
+            self._reserved_bytes = 0
         if self.state is _HEADER:
             buf = self._protocol_header(buf)
         if not buf:

@@ -116,8 +116,6 @@ class PublishFlowControl:
         """The virtual hosts that are blocked separately, each with a reason like ``alarm``."""
         self._waiting: dict[str, dict[Connection, None]] = {}
         self._awaiting_memory: dict[str, deque[Connection]] = {}
-        self._admitted_at: dict[str, float] = {}
-        """When a connection in ``_awaiting_memory`` last continued, by virtual host."""
 
     def blocks(self, vhost: str) -> bool:
         return self.is_blocking or vhost in self.vhosts
@@ -172,19 +170,15 @@ class PublishFlowControl:
         """Register a connection that has announced a message for which there is no room."""
         self._awaiting_memory.setdefault(connection.vhost, deque()).append(connection)
 
-    def admit_messages(self, now: float) -> None:
+    def admit_messages(self) -> None:
         """Resume the connections whose messages fit now, in order. Call this periodically."""
         for vhost, waiting in list(self._awaiting_memory.items()):
-            is_overdue = now - self._admitted_at.setdefault(vhost, now) >= MEMORY_WAIT_S
-            while waiting and waiting[0].resume_message(is_forced=is_overdue):
+            while waiting and waiting[0].resume_message():
                 waiting.popleft()
-                self._admitted_at[vhost], is_overdue = now, False
             if not waiting:
-                del self._awaiting_memory[vhost], self._admitted_at[vhost]
+                del self._awaiting_memory[vhost]
 
 
-MEMORY_WAIT_S: Final = 5.0
-"""If no waiting message has fit for this long, the first one proceeds, and the largest connection is closed."""
 ITEM_OVERHEAD_BYTES: Final = 500
 """The estimated memory overhead of one buffered message or frame."""
 CONNECTION_BYTES: Final = 10_000

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
@@ -71,7 +72,7 @@ class Client:
         owner: Owner | None = None,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
-        self._reader, self._writer, self._sanitize = reader, writer, uri.sanitize
+        self._transport, self._sanitize = writer.transport, uri.sanitize
         self._turnstile = turnstile
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")
@@ -101,7 +102,8 @@ class Client:
         self._heartbeat_s = 0
         self._silent_s = self._reply_wait_s = 0.0
         self._tasks: list[asyncio.Task[None]] = []
-        for work in (self._read, self._write, self._watch):
+        # Only the tasks refer to the streams, so that ``abort`` frees their buffers.
+        for work in (partial(self._read, reader), partial(self._write, writer), self._watch):
             self.spawn(work)
 
     @property
@@ -128,15 +130,15 @@ class Client:
 
     def abort(self, reason: str = "the connection was closed") -> None:
         self.error = self.error or reason
-        self._writer.transport.abort()
+        self._transport.abort()
         self._owner.resize(0)
         self._frames = FrameReader()
         self.unsent.clear()
         on_abort, self.on_abort = self.on_abort, lambda: None
         on_abort()
         self._has_failed.set()
-        for task in self._tasks:
-            task.cancel()
+        while self._tasks:
+            self._tasks.pop().cancel()
         for reply in self._replies.values():
             if not reply.done():
                 reply.set_result(None)
@@ -210,49 +212,59 @@ class Client:
         if len(self.unsent) > MAX_UNSENT_BUFFERS:
             self.abort("the broker does not read from the connection")
 
-    async def _write(self) -> None:
-        unsent = self.unsent
+    async def _write(self, writer: asyncio.StreamWriter) -> None:
         while await self._has_output.wait():
-            parts, size = [], 0
-            while unsent and size < CHUNK_BYTES:
-                parts.append(part := unsent.popleft())
-                size += len(part)
-            if self._writer.is_closing():
+            if writer.is_closing():
                 return  # The reader reports the reason.
-            self._writer.write(b"".join(parts))
-            await self._writer.drain()
+            writer.write(self._take_chunk())
+            await writer.drain()
             await asyncio.sleep(0)
-            if not unsent:
+            if not self.unsent:
                 self._has_output.clear()
                 self.on_progress()
 
-    async def _read(self) -> None:
-        while await self.may_read.wait() and (data := await self._reader.read(CHUNK_BYTES)):
-            if len(data) > FRAME_MIN_SIZE:
-                await self._turnstile.wait()
-            self._silent_s, pacer = 0.0, Pacer(self._turnstile)
-            for channel, item in self._frames.feed(data):
-                if isinstance(item, Message):
-                    self._reply_wait_s = 0.0  # On a slow network, a reply waits behind the deliveries.
-                    self.on_message(item)
-                else:
-                    self._on_method(channel, item)
-                await pacer.pace()
+    def _take_chunk(self) -> bytes:
+        parts, size = [], 0
+        while self.unsent and size < CHUNK_BYTES:
+            parts.append(part := self.unsent.popleft())
+            size += len(part)
+        return b"".join(parts)
+
+    async def _read(self, reader: asyncio.StreamReader) -> None:
+        # The loop has no variables, which would keep the last message in memory while the link is idle.
+        while await self.may_read.wait() and await self._handle_input(await reader.read(CHUNK_BYTES)):
             self.on_progress()
             await self._reserve_memory()
         raise LinkError("the broker closed the connection")
 
+    async def _handle_input(self, data: bytes) -> bool:
+        """Handle the result of one read. Return False at the end of the stream."""
+        if len(data) > FRAME_MIN_SIZE:
+            await self._turnstile.wait()
+        self._silent_s, pacer = 0.0, Pacer(self._turnstile)
+        for channel, item in self._frames.feed(data):
+            if isinstance(item, Message):
+                self._reply_wait_s = 0.0  # On a slow network, a reply waits behind the deliveries.
+                self.on_message(item)
+            else:
+                self._on_method(channel, item)
+            await pacer.pace()
+        return bool(data)
+
     async def _reserve_memory(self) -> None:
         """Charge the message that is being received. A large one waits until it fits."""
-        size = CLIENT_BYTES + self._frames.pending_bytes
-        while size - self._owner.size > CHUNK_BYTES and self._owner.is_over_share(size - self._owner.size):
+        size = self._frames.pending_bytes
+        is_new = CLIENT_BYTES + size > self._owner.size
+        while is_new and size > CHUNK_BYTES and not self.error and not self._owner.reserve_message(size):
             self._silent_s = self._reply_wait_s = 0.0
             self.is_awaiting_memory = True
             self._owner.resize_and_evict(CLIENT_BYTES + PAUSED_BYTES)
             await asyncio.sleep(MEMORY_POLL_INTERVAL_S)
         self.is_awaiting_memory = False
         if not self.error:
-            self._owner.resize_and_evict(size + (0 if self.may_read.is_set() else PAUSED_BYTES))
+            self._owner.resize_and_evict(
+                CLIENT_BYTES + size + (0 if self.may_read.is_set() else PAUSED_BYTES)
+            )
 
     def _on_method(self, channel: int, method: m.Method) -> None:
         match method:

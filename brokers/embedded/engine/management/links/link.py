@@ -223,6 +223,7 @@ class Link(ABC):
             task.cancel()
         for client in self._clients.values():
             client.abort()
+        self.forwarder.discard_all()
         self._memory.resize(0)
         if is_deleted:
             await self._attempt(self.clean_up(), CLEANUP_TIMEOUT_S)
@@ -390,7 +391,9 @@ class Link(ABC):
                 forwarder.unacked_bytes + ITEM_OVERHEAD_BYTES * len(forwarder.unacked)
             )
         if (reader := self._clients.get("source")) is not None:
-            is_over_share = bool(forwarder.unacked) and not forwarder.is_idle and self._memory.is_over_share()
+            is_over_share = (
+                bool(forwarder.unacked) and not forwarder.is_idle and self._memory.is_over_share(0, 1)
+            )
             if (
                 is_over_share
                 or forwarder.unacked_bytes > MAX_UNACKED_BYTES
