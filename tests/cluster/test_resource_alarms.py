@@ -286,24 +286,104 @@ def test_incomplete_messages_stay_within_memory_limit(
     make_cluster: Callable[..., Cluster],
 ) -> None:
     limit = 300 << 20
-    cluster = make_cluster(1, env={"MQ_MEMORY_LIMIT": str(limit)}).start()
+    env = {"MQ_MEMORY_LIMIT": str(limit), "MQ_MAX_MESSAGE_SIZE": str(128 << 20)}
+    cluster = make_cluster(1, env=env).start()
     port = cluster.node("node1").amqp
     publisher = RawClient(port)
     publisher.declare(QUEUE)
     publisher.confirm()
     partial_message = memoryview(publisher.publish_frames(QUEUE, bytes(60 << 20)))[:-1000]
-    hoarders = [RawClient(port) for _ in range(3)]
+    hoarders = [RawClient(port) for _ in range(5)]
     peak_bytes = 0
     for offset in range(0, len(partial_message), 4 << 20):
         for hoarder in hoarders:
-            with suppress(ConnectionError):
+            hoarder.socket.settimeout(0.2)  # The node does not read a message for which it has no room.
+            with suppress(ConnectionError, TimeoutError):
                 hoarder.socket.sendall(partial_message[offset : offset + (4 << 20)])
         resident = Path(f"/proc/{cluster.pid('node1')}/statm").read_text().split()[1]
         peak_bytes = max(peak_bytes, int(resident) * os.sysconf("SC_PAGE_SIZE"))
     assert peak_bytes < limit
-    cluster.wait_for(
-        lambda: _connection_states(cluster).count("running") < 4,
-        "the connection with the most incomplete data is closed",
-    )
     publisher.socket.sendall(publisher.publish_frames(QUEUE, b"finished"))
     publisher.expect(60, 80)
+
+
+def flood(cluster: Cluster, node: str, queue: str) -> RawClient:
+    """Publish until the connection is blocked, and leave it open."""
+    publisher = RawClient(cluster.node(node).amqp)
+    frames = memoryview(publisher.publish_frames(queue, bytes(50_000)))
+    publisher.socket.settimeout(0.2)
+    offset = 0
+
+    def is_blocked() -> bool:
+        nonlocal offset
+        with suppress(TimeoutError):
+            for _ in range(1000):
+                offset = (offset + publisher.socket.send(frames[offset:])) % len(frames)
+        return "blocked" in _connection_states(cluster)
+
+    cluster.wait_for(is_blocked, "the publisher is blocked")
+    return publisher
+
+
+def get_restrictions(cluster: Cluster) -> set[tuple[str, str]]:
+    rows = cluster.snapshot("node1")["nodes"]
+    return {(item["queue"], item["resource"]) for row in rows for item in row["restrictions"]}
+
+
+def check_other_queue_accepts_messages(cluster: Cluster) -> None:
+    for node in cluster.names:
+        with channel_on(cluster, node) as channel:
+            channel.confirm_delivery()
+            channel.queue_declare("other", durable=True)
+            channel.basic_publish("", "other", b"x")
+    assert not alarms(cluster)
+
+
+def test_a_transient_queue_blocks_its_publishers_on_other_nodes(make_cluster: Callable[..., Cluster]) -> None:
+    limit = 120 << 20
+    cluster = make_cluster(env={"MQ_MEMORY_LIMIT": str(limit)}).start()
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare(QUEUE, auto_delete=True)
+        publisher = flood(cluster, "node2", QUEUE)
+        cluster.wait_for(lambda: get_restrictions(cluster) == {(QUEUE, "memory")}, "the queue is restricted")
+        assert 0.6 * limit < memory(cluster, "node1") < 1.1 * limit
+        check_other_queue_accepts_messages(cluster)
+        channel.queue_purge(QUEUE)
+        cluster.wait_for(lambda: "blocked" not in _connection_states(cluster), "the publisher continues")
+    publisher.socket.close()
+
+
+def test_the_largest_queue_stops_before_the_disk_alarm(
+    make_cluster: Callable[..., Cluster], small_disk: Path
+) -> None:
+    cluster = make_cluster(1, env={"MQ_DISK_FREE_LIMIT": str(60 << 20)}, home=small_disk / "home").start()
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare(QUEUE, durable=True)
+        publisher = flood(cluster, "node1", QUEUE)
+        cluster.wait_for(lambda: get_restrictions(cluster) == {(QUEUE, "disk")}, "the queue is restricted")
+        assert cluster.queue(QUEUE)["bytes"] > 150 << 20
+        check_other_queue_accepts_messages(cluster)
+        channel.queue_purge(QUEUE)
+        cluster.wait_for(lambda: "blocked" not in _connection_states(cluster), "the publisher continues")
+    publisher.socket.close()
+
+
+def test_max_bytes_counts_the_queues_of_all_nodes(make_cluster: Callable[..., Cluster]) -> None:
+    cluster, limit = make_cluster().start(), 60 << 20
+    cluster.control.call("set_vhost_limits", {"vhost": "/", "limits": {"max-bytes": limit}})
+    with channel_on(cluster, "node1") as channel:
+        channel.queue_declare("half", auto_delete=True)
+        channel.confirm_delivery()
+        for _ in range(30):
+            channel.basic_publish("", "half", bytes(1 << 20))
+    with channel_on(cluster, "node2") as channel:
+        channel.queue_declare(QUEUE, auto_delete=True)
+        publisher = flood(cluster, "node3", QUEUE)
+        stored = channel.queue_declare(QUEUE, passive=True).method.message_count * 50_000
+        assert 0.95 * limit / 2 < stored < limit
+        channel.queue_delete("half")
+        cluster.wait_for(
+            lambda: channel.queue_declare(QUEUE, passive=True).method.message_count * 50_000 > stored,
+            "the publisher continues",
+        )
+    publisher.socket.close()

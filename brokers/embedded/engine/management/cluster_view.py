@@ -15,6 +15,8 @@ from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from typing import Any
 
+import msgspec
+
 from brokers.embedded.engine.control import api, rows
 from brokers.embedded.engine.control.protocol import Params, validate
 from brokers.embedded.engine.control.rows import QueueState, ReplicaRole, Row
@@ -201,7 +203,9 @@ class ClusterRows(Component):
                 self._queue_rows.add_measurements(validate(report["measurements"], list[Measurement]))
             return
         if "shares" in report:
-            self._broker.shares.on_peer_report(node, validate(report["shares"], SharesReport))
+            self._broker.shares.on_peer_report(
+                node, msgspec.convert(report["shares"], SharesReport, str_keys=True)
+            )
             return
         if "failover" in report:
             replica = self._queues.replicas.get(report["failover"])
