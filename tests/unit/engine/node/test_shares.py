@@ -1,0 +1,171 @@
+"""A queue or virtual host that exceeds its share of a node blocks only its own publishers."""
+
+from __future__ import annotations
+
+import pytest
+
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.node import alarms
+from brokers.embedded.engine.node.listeners import backpressure
+from tests.unit.engine.amqp.recording import handshake, publish
+from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+
+__all__ = ["run"]
+
+MIB = 1 << 20
+BODY = bytes(100_000)
+
+
+@pytest.fixture(autouse=True)
+def small_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the owners the minimum capacity of 8 MiB."""
+    monkeypatch.setenv("MQ_MEMORY_LIMIT", str(32 * MIB))
+    monkeypatch.setattr(alarms, "resident_bytes", lambda: 24 * MIB)
+    monkeypatch.setattr(backpressure, "RESTRICTED_NOTIFY_AFTER_S", 0)
+
+
+async def connect(broker: Broker, vhost: str = "/") -> Client:
+    if vhost not in broker.node.metadata.state.vhosts:
+        await broker.call("set_vhost", name=vhost)
+        await broker.call("set_permissions", user="guest", vhost=vhost, configure=".*", write=".*", read=".*")
+    client = Client(broker.node)
+    client.send(handshake(vhost=m.ConnectionOpen(vhost)), m.ChannelOpen())
+    await client.expect(m.ChannelOpenOk)
+    client.socket.connection.client_properties["capabilities"] = {"connection.blocked": True}
+    await client.call(m.ConfirmSelect())
+    broker.node.alarms.check()
+    return client
+
+
+async def publish_until_blocked(client: Client, message: bytes) -> tuple[int, str]:
+    """Return the number of confirmed messages, and the reason in ``connection.blocked``."""
+    for count in range(1000):
+        client.received.clear()
+        client.send(message)
+        await until(lambda: client.received)
+        if isinstance(client.received[0], m.ConnectionBlocked):
+            return count, client.received[0].reason
+    raise AssertionError("the publisher was not blocked")
+
+
+async def check_confirmed(client: Client, queue: str, *, is_durable: bool) -> None:
+    await client.call(m.QueueDeclare(queue, durable=is_durable))
+    client.send(publish(1, routing_key=queue))
+    await client.expect(m.BasicAck)
+
+
+def test_a_full_transient_queue_blocks_only_its_publishers_until_it_is_purged(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        other, neighbor, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        await filler.call(m.QueueDeclare("q"))
+        count, reason = await publish_until_blocked(filler, publish(1, BODY))
+        assert reason == "queue 'q' in vhost '/' uses more than its share of the memory of node1"
+        assert 6 * MIB < count * len(BODY) < 8 * MIB
+        for client in (other, neighbor):
+            await check_confirmed(client, "durable", is_durable=True)
+            await check_confirmed(client, "transient", is_durable=False)
+        broker.node.view.refresh()
+        [row] = broker.node.view.status()["nodes"]
+        assert (row["alarms"], row["memory_owners"][0]["name"]) == ((), "q")
+        assert row["restrictions"] == ({"vhost": "/", "queue": "q", "resource": "memory"},)
+        assert row["memory_by_vhost"]["/"] == pytest.approx(count * len(BODY), rel=0.05)
+
+        await neighbor.call(m.QueuePurge("q"))
+        await filler.expect(m.BasicAck)
+        await filler.expect(m.ConnectionUnblocked)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_in_header", [False, True])
+def test_max_bytes_blocks_one_virtual_host_until_messages_are_removed(run: Run, is_in_header: bool) -> None:
+    async def scenario(broker: Broker) -> None:
+        other, consumer, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        await broker.call("set_vhost_limits", limits={"max-bytes": MIB})
+        broker.node.alarms.check()
+        await filler.call(m.QueueDeclare("q", durable=True))
+        properties = BasicProperties(headers={"a": BODY} if is_in_header else None)
+        message = publish(1, b"" if is_in_header else BODY, properties=properties)
+        count, reason = await publish_until_blocked(filler, message)
+        assert reason == f"vhost '/' has reached its limit max-bytes of {MIB}"
+        assert MIB <= count * len(BODY) <= 2 * MIB
+        await check_confirmed(other, "q", is_durable=True)
+        await consumer.call(m.BasicConsume("q", no_ack=True))
+        await filler.expect(m.BasicAck)
+
+    run(scenario)
+
+
+def test_dead_letters_move_at_max_bytes_but_do_not_multiply(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        await client.call(m.ExchangeDeclare("dlx", "fanout"))
+        for name in ("a", "b"):
+            await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "dlx"))
+        await client.call(m.QueueDeclare("q", durable=True, arguments={"x-dead-letter-exchange": "dlx"}))
+        client.send(publish(1, BODY))
+        await client.expect(m.BasicAck)
+        await broker.call("set_vhost_limits", limits={"max-bytes": 1000})
+        broker.node.alarms.check()
+        await client.call(m.BasicGet("q"))
+        client.send(m.BasicReject(1, requeue=False))
+        replica = broker.node.queues.replicas[broker.node.metadata.state.queue("/", "q").group]
+        await until(lambda: replica.state.dying)
+        await client.call(m.QueueUnbind("b", "dlx"))
+        await until(lambda: not broker.messages("q"))
+        assert (broker.messages("a"), broker.messages("b")) == (1, 0)
+
+    run(scenario)
+
+
+def test_a_fan_out_copies_one_window_at_a_time(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        for number in range(20):
+            await client.call(
+                m.QueueDeclare(f"q{number}", durable=True), m.QueueBind(f"q{number}", "amq.fanout")
+            )
+        client.send(publish(1, bytes(400_000), exchange="amq.fanout") * 2)
+        backlog = broker.node.queues.get_backlog("/")
+        assert backlog.size > 16_000_000
+        assert backlog.sent_bytes < backlog.node.window_bytes + MIB
+        await until(lambda: broker.messages("q19") == 2 and not backlog.size)
+        assert (backlog.sent_bytes, backlog.waiting) == (0, {})
+
+    run(scenario)
+
+
+def test_a_topology_over_its_share_cannot_grow_but_others_can(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.vhost.QUEUE_MEMORY_BYTES", MIB)
+
+    async def scenario(broker: Broker) -> None:
+        other, client = await connect(broker, "other"), await connect(broker)
+        client.send(*(m.QueueDeclare(f"q{number}") for number in range(10)))
+        assert "more than its share of this node's memory" in (await client.expect(m.ChannelClose)).reply_text
+        await check_confirmed(other, "q", is_durable=True)
+        client = await connect(broker)
+        await client.call(
+            m.QueueDeclare("q0"), m.QueueDelete("q1"), m.QueueDelete("q2"), m.QueueDeclare("new")
+        )
+        await broker.call("set_policy", name="p", pattern=".*", definition={"message-ttl": 1})
+
+    run(scenario)
+
+
+def test_one_virtual_host_cannot_take_all_connections(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MQ_MAX_CONNECTIONS", "20")
+
+    async def scenario(broker: Broker) -> None:
+        await connect(broker, "other")
+        for _ in range(18):
+            await connect(broker)
+        refused = Client(broker.node)
+        refused.send(handshake())
+        assert "share of this node's connection limit" in (await refused.expect(m.ConnectionClose)).reply_text
+        refused.socket.connection_lost(None)
+        await connect(broker, "other")
+
+    run(scenario)
