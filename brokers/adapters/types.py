@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
@@ -12,7 +12,10 @@ from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGa
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
 from brokers.embedded.engine.control.rows import Node as Node
 from brokers.embedded.engine.control.rows import Replica as Replica
+from brokers.embedded.engine.control.rows import ResourceOwner as ResourceOwner
+from brokers.embedded.engine.control.rows import Restriction as Restriction
 from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
+from brokers.embedded.engine.core.metadata.policies import MAX_BYTES as MAX_BYTES
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, is_mqtt_queue
 
@@ -29,6 +32,7 @@ Capability = Literal[
     "publish",
     "administer",
     "default_queue_type",
+    "limit_stored_bytes",  # Has the virtual host limit max-bytes.
     "drain",
     "rebalance",
     "automatic_balance",
@@ -221,3 +225,13 @@ class ConnectionTest:
     queues: int
     warnings: tuple[str, ...] = ()
     """Problems that did not fail the test, such as an unreachable URL, as complete sentences."""
+
+
+def sum_stored_bytes(nodes: Iterable[Node], vhost: str) -> int:
+    """Return the message bytes of a virtual host, which ``max-bytes`` limits."""
+    return sum(node.stored_by_vhost.get(vhost, 0) for node in nodes)
+
+
+def list_restrictions(nodes: Iterable[Node]) -> list[Restriction]:
+    """Return the restrictions of a cluster. One that several nodes impose is listed once."""
+    return list(dict.fromkeys(restriction for node in nodes for restriction in node.restrictions))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from brokers.adapters.compat.releases import MIRRORING_REMOVED_SINCE
@@ -11,12 +11,14 @@ from brokers.embedded.engine.control.definitions import (
     OPERATOR_POLICY,
     SECTIONS,
     UNDEFINED,
+    VHOST_LIMITS,
     Definitions,
     Item,
     Row,
     items_of,
     without_nulls,
 )
+from brokers.embedded.engine.core.metadata.policies import MAX_BYTES
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
 from brokers.utils.translatable import gettext as _
 
@@ -54,7 +56,7 @@ def for_rabbitmq(definitions: Definitions, release: tuple[int, ...] = ()) -> Def
     """Convert definitions so that the given RabbitMQ ``release`` accepts them.
 
     Queues without a type, which the embedded cluster replicates, become quorum queues. Password hashes that
-    RabbitMQ cannot check and policy keys that the release does not support are removed.
+    RabbitMQ cannot check, the limit ``max-bytes`` and policy keys that the release does not support are removed.
     """
     unknown = _unknown_policy_keys(release)
     default_types = {item["name"]: item["default_queue_type"] for item in items_of(definitions, "vhosts")}
@@ -66,7 +68,7 @@ def for_rabbitmq(definitions: Definitions, release: tuple[int, ...] = ()) -> Def
             {**row, "value": _without_keys(unknown, row["value"])}
             if row["component"] == OPERATOR_POLICY
             else row
-            for row in definitions.get("parameters", ())
+            for row in _without_max_bytes(items_of(definitions, "parameters"))
         ],
         "vhosts": [_without_undefined_default(row) for row in definitions.get("vhosts", ())],
         "queues": [
@@ -89,6 +91,8 @@ def omissions(
         yield Omission(item, reason)
         return
     yield from missing_password(item)
+    if has_max_bytes(item):
+        yield Omission(item, unsupported_setting(MAX_BYTES), is_whole=len(item["value"]) == 1)
     if item.section == "queues":
         unknown = sorted({f"x-{name}" for name in EMBEDDED_ONLY_KEYS} & item["arguments"].keys())
     for name in unknown:
@@ -101,6 +105,23 @@ def omissions(
         yield Omission(
             item, _("RabbitMQ cannot check this password hash, so set a new password"), is_whole=False
         )
+
+
+def has_max_bytes(item: Item) -> bool:
+    """Return whether an item holds the limits of a virtual host, and ``max-bytes`` is one of them."""
+    return (
+        item["component"] == VHOST_LIMITS
+        and isinstance(item["value"], Mapping)
+        and MAX_BYTES in item["value"]
+    )
+
+
+def _without_max_bytes(parameters: Iterable[Item]) -> Iterator[Row]:
+    for item in parameters:
+        if not has_max_bytes(item):
+            yield item.row
+        elif limits := {name: limit for name, limit in item["value"].items() if name != MAX_BYTES}:
+            yield {**item.row, "value": limits}
 
 
 def _rejection(item: Item, exchange_types: Container[str], plugins: Container[str]) -> str:

@@ -39,7 +39,7 @@ class Administration(ABC):
 
     @abstractmethod
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
-        """Set a virtual host's ``max-connections`` or ``max-queues``.
+        """Set a virtual host's ``max-connections``, ``max-queues`` or ``max-bytes``.
 
         None removes a limit; omitted limits are unchanged.
         """

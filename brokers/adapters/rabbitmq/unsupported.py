@@ -36,6 +36,9 @@ UNSUPPORTED_REASONS: Final[Mapping[Capability, str]] = {
         "A drill deliberately kills a queue's leader, which RabbitMQ's management API cannot do. Let the "
         "console run RabbitMQ's commands (Settings, Clusters)"
     ),
+    "limit_stored_bytes": _(
+        "RabbitMQ has no virtual host limit max-bytes. Limit each queue with a max-length-bytes policy instead."
+    ),
     "pause_link": _(
         "RabbitMQ cannot pause a shovel or federation link. Delete it, and create it again later."
     ),

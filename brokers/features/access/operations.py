@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import Permission, TopicPermission, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.types import MAX_BYTES, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
 from brokers.framework.operations.base import (
     AccessOperation,
@@ -31,11 +32,12 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
+from brokers.utils.formatting import size
 from brokers.utils.statistics import total
 from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.utils.translatable import gettext as _
 
-LIMITS: Final = ("max-connections", "max-queues")
+LIMITS: Final = ("max-connections", "max-queues", MAX_BYTES)
 USER_LIMITS: Final = ("max-connections", "max-channels")
 MAX_USER_LIMIT: Final = 1_000_000
 UserLimit = Literal["max-connections", "max-channels"]
@@ -56,7 +58,8 @@ class SetVHostParameters(VHostParameters):
         default=None, description="Type of queues that are declared without x-queue-type."
     )
     limits: dict[str, NonNegativeInt | None] = Field(
-        default={}, description="Limits to set (max-connections, max-queues). Null removes a limit."
+        default={},
+        description="Limits to set (max-connections, max-queues, max-bytes). Null removes a limit.",
     )
     tracing: bool | None = Field(default=None, description="Enable the firehose tracer.")
 
@@ -122,6 +125,16 @@ class SetVHost(AccessOperation[SetVHostParameters]):
                         "closed or deleted, but requests beyond the limit will be refused."
                     )
                     % {"count": getattr(before, used), "limit": limit, "maximum": maximum}
+                )
+        if (max_bytes := changes.get(MAX_BYTES)) is not None:
+            refuse_if(cluster.unsupported_capabilities.get("limit_stored_bytes", ""))
+            if (stored := sum_stored_bytes(cluster.snapshot().nodes, params.vhost)) >= max_bytes:
+                warnings.append(
+                    _(
+                        "The virtual host already stores %(stored)s. Nothing is deleted, but its publishers "
+                        "will be blocked until it stores less than %(maximum)s."
+                    )
+                    % {"stored": size(stored), "maximum": size(max_bytes)}
                 )
         if changes.get("tracing"):
             warnings.append(

@@ -19,9 +19,9 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Query
-from brokers.adapters.types import Queue
+from brokers.adapters.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.utils.formatting import duration
+from brokers.utils.formatting import duration, size
 from brokers.utils.naming import queue_name
 from brokers.utils.translatable import format_plural, ngettext
 from brokers.utils.translatable import gettext as _
@@ -309,6 +309,19 @@ def queue_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
         "The virtual host %(vhost)s is limited to %(limit)s queues (max-queues), but the operation needs "
         "%(needed)s. Raise the limit first."
     ) % {"vhost": vhost, "limit": f"{limit:,}", "needed": f"{row.queues + added:,}"}
+
+
+def byte_limit_refusal(cluster: Cluster, vhost: str, added: int) -> str:
+    """Return the reason why ``max-bytes`` does not allow ``added`` more bytes in ``vhost``, or ``""``."""
+    limits = next((row.limits for row in cluster.administration().vhosts() if row.name == vhost), {})
+    if not added or (limit := limits.get(MAX_BYTES)) is None:
+        return ""
+    if (needed := sum_stored_bytes(cluster.snapshot().nodes, vhost) + added) <= limit:
+        return ""
+    return _(
+        "The virtual host %(vhost)s is limited to %(limit)s (max-bytes), but the operation needs "
+        "%(needed)s. Raise the limit first."
+    ) % {"vhost": vhost, "limit": size(limit), "needed": size(needed)}
 
 
 def has_exchange(topology: Topology, vhost: str, exchange: str) -> bool:

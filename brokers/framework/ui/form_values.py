@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any, Final
@@ -62,6 +63,26 @@ def parse_whole_number(text: str, label: str, maximum: int = 1 << 52) -> int | N
             )
         )
     return int(text)
+
+
+SIZE_UNITS: Final = {"TiB": 1 << 40, "GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "B": 1}
+
+
+def parse_size(text: str) -> int | None:
+    """Parse bytes, or a size such as "10 GiB". Return None for empty text. Raises ``ValueError``."""
+    if not (text := text.strip()):
+        return None
+    match = re.fullmatch(rf"([0-9]{{1,16}}) *({'|'.join(SIZE_UNITS)})?", text)
+    if match is None or (value := int(match[1]) * SIZE_UNITS[match[2] or "B"]) >> 53:
+        raise ValueError(_("Enter a whole number of bytes, KiB, MiB, GiB or TiB, not %s.") % text[:40])
+    return value
+
+
+def format_exact_size(value: int | None) -> str:
+    """Format bytes for ``parse_size``, in the largest unit that needs no rounding."""
+    if not value:
+        return "" if value is None else "0"
+    return next(f"{value // unit} {name}" for name, unit in SIZE_UNITS.items() if not value % unit)
 
 
 DATETIME_LOCAL_FORMAT: Final = "%Y-%m-%dT%H:%M:%S"

@@ -195,6 +195,9 @@ def test_limits_are_set_and_cleared(ctl: Ctl) -> None:
     ctl("""set_vhost_limits '{"max-connections": 5}'""")
     ctl("""set_vhost_limits '{"max-queues": 7}'""")
     assert ctl("-s list_vhost_limits --global") == ['/\t{"max-queues":7}']
+    ctl("""set_vhost_limits '{"max-bytes": 9000000}'""")
+    ctl("""set_vhost_limits '{"max-connections": 70}'""")
+    assert json.loads(*ctl("-s list_vhost_limits")) == {"max-bytes": 9_000_000, "max-connections": 70}
     ctl("clear_vhost_limits")
     assert ctl("-s list_vhost_limits --global") == []
     ctl("""set_user_limits guest '{"max-channels": 3}'""")

@@ -6,11 +6,12 @@ from dataclasses import asdict
 from typing import Final
 
 from brokers.embedded.ctl.errors import no_such_vhost
-from brokers.embedded.ctl.invocation import Invocation, Row, parse_json_object
+from brokers.embedded.ctl.invocation import Invocation, parse_json_object
 from brokers.embedded.ctl.output import Message, Table, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import VHost
+from brokers.embedded.engine.control.definitions import RABBITMQ_VHOST_LIMITS
 
 _SETTINGS_USAGE: Final = "<vhost> [--description <text>] [--tags <tags>] [--default-queue-type <type>]"
 
@@ -81,22 +82,18 @@ def list_vhost_limits(cli: Invocation) -> Table | Message:
 
 @commands.add("set_vhost_limits", "[--vhost <vhost>] <definition>")
 def set_vhost_limits(cli: Invocation) -> None:
-    """Replace the max-connections and max-queues limits of a virtual host."""
+    """Replace max-connections and max-queues of a virtual host, and max-bytes if it is given."""
     definition = cli.arguments[0]
     cli.announce(f'Setting vhost limits to "{definition}" for vhost "{cli.vhost}" ...')
-    _replace_limits(cli, parse_json_object(definition))
+    limits = dict.fromkeys(RABBITMQ_VHOST_LIMITS) | parse_json_object(definition)
+    cli.change(api.SetVhostLimits(vhost=cli.vhost, limits=limits))
 
 
 @commands.add("clear_vhost_limits", "[--vhost <vhost>]")
 def clear_vhost_limits(cli: Invocation) -> None:
     """Remove the limits of a virtual host."""
     cli.announce(f'Clearing vhost "{cli.vhost}" limits ...')
-    _replace_limits(cli, {})
-
-
-def _replace_limits(cli: Invocation, limits: Row) -> None:
-    cleared = dict.fromkeys(cli.require_vhost().limits)
-    cli.change(api.SetVhostLimits(vhost=cli.vhost, limits=cleared | limits))
+    cli.change(api.SetVhostLimits(vhost=cli.vhost, limits=dict.fromkeys(cli.require_vhost().limits)))
 
 
 @commands.add("trace_on", "[--vhost <vhost>]")

@@ -17,8 +17,8 @@ SettingOrigin = Literal["argument", "policy", "operator policy", "default"]
 class VHost:
     """A virtual host.
 
-    ``limits`` contains ``max-connections`` and ``max-queues`` if they are set. ``tracing`` is true if the
-    firehose tracer is on.
+    ``limits`` contains ``max-connections``, ``max-queues`` and ``max-bytes`` if they are set. ``tracing`` is true
+    if the firehose tracer is on.
     """
 
     name: str

@@ -27,6 +27,8 @@ Definitions = Mapping[str, Sequence[Row]]
 GLOBAL_PARAMETERS: Final = "global_parameters"
 OPERATOR_POLICY: Final = "operator_policy"
 VHOST_LIMITS: Final = "vhost-limits"
+RABBITMQ_VHOST_LIMITS: Final = ("max-connections", "max-queues")
+"""The limits that a new set of limits removes by omission. Tools for RabbitMQ always omit ``max-bytes``."""
 """The ``component`` values of the runtime parameters that define no link."""
 UNDEFINED: Final = "undefined"
 """The queue type that some RabbitMQ releases export for a queue or a virtual host that has none."""

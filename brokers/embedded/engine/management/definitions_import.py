@@ -12,6 +12,7 @@ from typing import Final
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.definitions import (
     OPERATOR_POLICY,
+    RABBITMQ_VHOST_LIMITS,
     SECTIONS,
     VHOST_LIMITS,
     Item,
@@ -22,7 +23,6 @@ from brokers.embedded.engine.control.definitions import (
 from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD
 from brokers.embedded.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.metadata import policies
 from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
 from brokers.embedded.engine.core.metadata.passwords import has_wrong_length, stored_hash
 from brokers.embedded.engine.core.metadata.state import MetadataState
@@ -151,7 +151,7 @@ def _password_hash(user: Row) -> str:
 def _parameter_call(parameter: Row) -> MethodCall:
     component, vhost, name = parameter.get("component"), parameter.get("vhost"), parameter.get("name")
     if component == VHOST_LIMITS:
-        limits = dict.fromkeys(policies.VHOST_LIMITS) | _table(parameter.get("value"), "value")
+        limits = dict.fromkeys(RABBITMQ_VHOST_LIMITS) | _table(parameter.get("value"), "value")
         return "set_vhost_limits", {"vhost": vhost, "limits": limits}
     if component == OPERATOR_POLICY:
         [(_method, policy)] = _method_calls(Item("policies", _table(parameter.get("value"), "value")))

@@ -120,7 +120,7 @@ def list_vhost_limits(request: Request, vhost: str | None = None) -> Response:
 
 @routes.add("PUT", "vhost-limits/{vhost}/{name}", "administrator")
 def put_vhost_limit(request: Request, vhost: str, name: str) -> Response:
-    """Set the `max-connections` or `max-queues` of a virtual host."""
+    """Set the `max-connections`, `max-queues` or `max-bytes` of a virtual host."""
     request.change(api.SetVhostLimits(vhost=vhost, limits={name: request.parse(LimitBody).value}))
     return NO_CONTENT
 

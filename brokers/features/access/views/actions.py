@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.administration import VHost
+from brokers.adapters.types import MAX_BYTES
 from brokers.features.access.operations import (
     LIMITS,
     MATCH_ALL_PATTERN,
@@ -31,7 +32,12 @@ from brokers.features.access.operations import (
     find_vhost,
 )
 from brokers.framework.operations.base import OperationType
-from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
+from brokers.framework.ui.form_values import (
+    MAX_NAME_LENGTH,
+    format_exact_size,
+    parse_size,
+    parse_whole_number,
+)
 from brokers.framework.ui.operation_dialog import is_preview_request
 from brokers.framework.ui.settings_base import AccessControlView
 from brokers.patterns.regex import PatternError, Regex
@@ -119,7 +125,8 @@ class SetVHostView(AccessControlView):
         return queue_type or None
 
     def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
-        return parse_edited_limits(form, LIMITS, MAX_VHOST_LIMIT)
+        limits = parse_edited_limits(form, [name for name in LIMITS if name != MAX_BYTES], MAX_VHOST_LIMIT)
+        return {**limits, MAX_BYTES: parse_size(form[MAX_BYTES])} if is_edited(form, MAX_BYTES) else limits
 
     def clean_tracing(self, form: QueryDict) -> bool | None:
         form = self._with_checkbox(form)
@@ -143,6 +150,7 @@ class SetVHostView(AccessControlView):
             "default_queue_type": vhost.default_queue_type,
             "tracing": "on" if vhost.tracing else "",
             **{limit: vhost.limits.get(limit, "") for limit in LIMITS},
+            MAX_BYTES: format_exact_size(vhost.limits.get(MAX_BYTES)),
         }
         queue_types = () if "default_queue_type" in adapter.unsupported_capabilities else QUEUE_TYPES
         return {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from brokers.adapters.types import sum_stored_bytes
 from brokers.framework.live.state import State
 from brokers.framework.ui.settings_base import BrokerSettingsPage
 
@@ -14,8 +15,12 @@ class VHostsPage(BrokerSettingsPage):
 
     def context(self, state: State) -> dict[str, Any]:
         context = self.query_cluster("vhosts", lambda: self.cluster.adapter().administration().vhosts())
-        has_queue_types = any(vhost.default_queue_type for vhost in context.get("query_result") or ())
-        return {**context, "has_queue_types": has_queue_types}
+        vhosts, nodes = context.get("query_result") or (), state.nodes.copy().values()
+        return {
+            **context,
+            "has_queue_types": any(vhost.default_queue_type for vhost in vhosts),
+            "stored_bytes": {vhost.name: sum_stored_bytes(nodes, vhost.name) for vhost in vhosts},
+        }
 
 
 class BrokerUsersPage(BrokerSettingsPage):

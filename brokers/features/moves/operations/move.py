@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final, TypeVar
 
 from brokers import models
+from brokers.adapters.compat.definitions import has_max_bytes
 from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
 from brokers.adapters.definition_items import (
     Item,
@@ -42,6 +43,7 @@ from brokers.features.moves.inspection import (
 from brokers.features.moves.planning import (
     QueueClients,
     TargetQueueSpec,
+    byte_limit_refusal,
     delivery_limit_warnings,
     estimate_duration,
     move_refusal,
@@ -136,6 +138,7 @@ def _with_inspection(
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
     refuse_if(unconvertible_notice(contents))
+    refuse_if(byte_limit_refusal(link.target, link.target_vhost, sum(queue.bytes or 0 for queue in queues)))
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
@@ -365,6 +368,10 @@ class MoveVHost(Move[MoveParameters]):
             *(_ignored_policy_warnings(moving, adapted) if to_rabbitmq else ()),
             *(_mirroring_warnings(moving, exported, adapted) if not resolved.type else ()),
         ]
+        if to_rabbitmq and any(map(has_max_bytes, items_of(exported, "parameters"))):
+            warnings.append(
+                _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
+            )
         plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved)
         return _with_inspection(plan, row, link, moving)
 

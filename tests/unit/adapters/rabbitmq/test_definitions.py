@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from brokers.adapters.compat.definitions import for_rabbitmq, with_omitted_fields
+import pytest
+
+from brokers.adapters.compat.definitions import for_rabbitmq, omissions, with_omitted_fields
 from brokers.embedded.engine.control.definitions import Item
 
 
@@ -28,3 +30,11 @@ def test_omitted_fields_get_their_defaults() -> None:
     }
     assert complete("bindings") == {"routing_key": "", "arguments": {}}
     assert complete("users") == {}
+
+
+@pytest.mark.parametrize("others", [{}, {"max-queues": 5}])
+def test_max_bytes_is_omitted_and_reported(others: dict[str, int]) -> None:
+    row = {"component": "vhost-limits", "vhost": "/", "name": "limits", "value": {"max-bytes": 9, **others}}
+    assert for_rabbitmq({"parameters": [row]})["parameters"] == [{**row, "value": others}] * bool(others)
+    [omission] = omissions(Item("parameters", row), (4, 2), (), ())
+    assert ("max-bytes" in omission.reason, omission.is_whole) == (True, not others)

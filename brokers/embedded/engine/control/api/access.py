@@ -187,7 +187,7 @@ class DeleteVhost(Command[None]):
 
 @declare("set_vhost_limits", "write", event=Event("changed", "vhost limits", ()))
 class SetVhostLimits(VhostCommand[None]):
-    """Set ``max-connections`` or ``max-queues``. A negative limit means no limit, and null removes a limit."""
+    """Set ``max-connections``, ``max-queues`` or ``max-bytes``. Negative means no limit, and null removes it."""
 
     limits: Table
 

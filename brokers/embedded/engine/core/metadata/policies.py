@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 
 APPLY_TO = ("all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams")
 MAX_CONNECTIONS, MAX_QUEUES = "max-connections", "max-queues"
-VHOST_LIMITS = (MAX_CONNECTIONS, MAX_QUEUES)
+MAX_BYTES = "max-bytes"
+VHOST_LIMITS = (MAX_CONNECTIONS, MAX_QUEUES, MAX_BYTES)
 MAX_CHANNELS = "max-channels"
 USER_LIMITS = (MAX_CONNECTIONS, MAX_CHANNELS)
 """The limits that can be set for a user."""
