@@ -249,6 +249,7 @@ def generate_prometheus_metrics() -> Iterator[str]:
         (CONSOLE_PREFIX, {"": histograms.NODE_HISTOGRAMS}),
         (RABBITMQ_PREFIX, {"": (histograms.RECEIVED_SIZES,)}),
     )
+    yield from _metric_section("Virtual hosts on each node", (CONSOLE_PREFIX, {"": nodes.VHOST_METRICS}))
     yield from _metric_section(
         "Raft members (only from nodes)", (RABBITMQ_PREFIX, {raft.RAFT_FAMILY: raft.QUEUE_RAFT_METRICS})
     )

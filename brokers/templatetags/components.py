@@ -12,8 +12,10 @@ from django.templatetags.static import static
 from django.urls import reverse
 from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
 
-from brokers.adapters.types import Queue, SiteRole
+from brokers.adapters.health import Health
+from brokers.adapters.types import CONSOLE_VHOST, Queue, ResourceOwner, SiteRole
 from brokers.features.moves.shovels import move_unsupported_reason
 from brokers.framework.live.colors import metric_color
 from brokers.framework.live.state import State
@@ -81,6 +83,26 @@ def dialog_link(context: template.Context, url_name: str, *args: object, **query
         'href="{0}" hx-get="{0}" hx-target="#dialog" hx-swap="innerHTML"',
         f"{url}?{query_string}" if query_string else url,
     )
+
+
+@register.simple_tag(takes_context=True)
+def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, str]:
+    """Return the ``label``, ``link`` and ``audience`` of the dialog that reduces an owner's usage, if any."""
+    label, audience, key = _("Close…"), "operators-only", (owner.vhost, owner.name)
+    if owner.vhost in ("", CONSOLE_VHOST):
+        return {}
+    if owner.connection_id:
+        link = dialog_link(context, "connection-close", owner.connection_id)
+    elif owner.kind == "queue":
+        label, link = _("Purge…"), dialog_link(context, "queue-purge", *key)
+    elif owner.kind == "link":
+        links = (context["state"].health or Health()).links
+        component = next((link.component for link in links if (link.vhost, link.name) == key), None)
+        label, link = _("Pause…"), dialog_link(context, "link-pause", *key, component=component)
+    else:
+        label, audience = _("Set limits…"), "admins-only"
+        link = dialog_link(context, "vhost-set", vhost=owner.vhost)
+    return {"label": label, "link": link, "audience": audience}
 
 
 @register.simple_tag(takes_context=True)

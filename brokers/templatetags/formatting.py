@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.adapters.types import Queue
+from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
 from brokers.framework.ui.message_display import decode_table_value
@@ -35,6 +36,8 @@ from brokers.utils.formatting import (
 )
 
 register = template.Library()
+register.filter(describe_owner)
+register.filter(describe_restriction)
 register.filter(number)
 register.filter(abbreviate)
 register.filter(rate)

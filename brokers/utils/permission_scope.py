@@ -23,6 +23,10 @@ class Scope:
         """Return whether the scope includes all present and future queues of the virtual host."""
         return any(matcher(vhosts)(vhost) and queues == EVERYTHING for vhosts, queues in self.patterns)
 
+    def overlaps_vhost(self, vhost: str) -> bool:
+        """Return whether the scope includes any present or future queue of the virtual host."""
+        return any(matcher(vhosts)(vhost) for vhosts, _queues in self.patterns)
+
     def includes(self, vhost: str, name: str) -> bool:
         """Return whether the scope includes the queue."""
         return any(matcher(vhosts)(vhost) and matcher(queues)(name) for vhosts, queues in self.patterns)

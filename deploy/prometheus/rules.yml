@@ -227,6 +227,16 @@ groups:
         annotations:
           summary: "Clients of {{ $labels.cluster }} publish {{ $value | humanize }} unroutable messages per second."
           runbook_url: https://mq.example.org/runbooks/unroutable-messages/
+      - alert: MqconsolePublishersBlocked
+        expr: max by (cluster, vhost) (mqconsole_vhost_restrictions) > 0
+        for: 15s
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: publishers-blocked
+        annotations:
+          summary: "Publishers in virtual host {{ $labels.vhost }} (cluster {{ $labels.cluster }}) are blocked, because it or one of its queues stores too much."
+          runbook_url: https://mq.example.org/runbooks/publishers-blocked/
       - alert: MqconsoleMemoryWatermark
         expr: rabbitmq_process_resident_memory_bytes / rabbitmq_resident_memory_limit_bytes > 0.95
         for: 5s

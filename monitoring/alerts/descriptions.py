@@ -7,6 +7,9 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import override
 
+from brokers.adapters.types import ResourceOwner
+from brokers.framework.live.owners import describe_owner, get_advice
+from brokers.utils.formatting import size
 from monitoring.alerts.rules.affected import names_of
 from monitoring.alerts.rules.defaults import BUILTIN_RULES, BuiltinRule
 from monitoring.alerts.views.rule_descriptions import condition, format_rule_value
@@ -14,6 +17,7 @@ from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Rule
 
 MAX_NAMES: Final = 10
+MAX_OWNERS: Final = 3
 
 
 def describe(alert: Alert) -> str:
@@ -37,7 +41,15 @@ def describe(alert: Alert) -> str:
     )
 
 
+def list_owners(alert: Alert) -> list[ResourceOwner]:
+    return [ResourceOwner(**fields) for fields in alert.owners or ()]
+
+
 def _with_names(text: str, alert: Alert) -> str:
+    if owners := list_owners(alert)[:MAX_OWNERS]:
+        listed = ", ".join(f"{describe_owner(owner)} ({size(owner.bytes)})" for owner in owners)
+        text = _("{problem} Largest owners: {owners}.").format(problem=text, owners=listed)
+        return text if alert.resolved or alert.clear_since else f"{text} {get_advice(owners[0])}"
     if not (names := names_of(alert.affected)):
         return text
     names = [

@@ -160,7 +160,7 @@ class AlertWriter:
         """Update the severity and labels, and the measured value if it is stale or ``is_urgent`` is set."""
         if alert.severity != rule.severity or alert.labels != rule.labels:
             self._set(alert, severity=rule.severity, labels=rule.labels)
-        if finding.value == alert.value and not is_urgent:
+        if finding.value == alert.value and not is_urgent and not _has_new_owners(alert, finding):
             return
         is_stale = abs(self._now - alert.changed) >= VALUE_REFRESH_INTERVAL
         if is_urgent or (is_stale and alert.cause_id is None):
@@ -170,6 +170,8 @@ class AlertWriter:
 
     def _set_value(self, alert: Alert, finding: Finding) -> None:
         self._set_changed_fields(alert, value=finding.value)
+        if _has_new_owners(alert, finding):
+            self._set(alert, owners=finding.owners)
         self._outdated_texts.append(alert)
 
     def _track_affected(self, alert: Alert, rule: Rule, finding: Finding) -> None:
@@ -316,6 +318,11 @@ class AlertWriter:
             )
             groups.setdefault(key, (fields, []))[1].append(pk)
         yield from groups.values()
+
+
+def _has_new_owners(alert: Alert, finding: Finding) -> bool:
+    """Return whether to update the owners. After a recovery, the alert retains those that caused it."""
+    return bool(finding.is_met and finding.owners) and finding.owners != alert.owners
 
 
 def _lifecycle_of(alert: Alert) -> AlertLifecycle:

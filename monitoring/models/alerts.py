@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from brokers.models import Cluster
 from brokers.patterns.wildcards import matcher
+from brokers.utils.name_fields import EscapedJSONField
 
 BACKLOG_METRIC_PREFIXES: Final = (
     "ready", "unacked", "depth", "oldest_age", "wait", "limit_share", "utilisation", "ack_rate", "deliver_rate",
@@ -164,6 +165,7 @@ class Alert(models.Model):
         default=dict,
         help_text="The state of each object that the metric counts: see monitoring.alerts.rules.affected.",
     )
+    owners = EscapedJSONField(null=True, help_text="The largest owners of the node's memory or disk space.")
     cause = models.ForeignKey(
         "self",
         on_delete=models.SET_NULL,

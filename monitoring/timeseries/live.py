@@ -5,12 +5,15 @@ The collector stores the results. Code that cannot rely on the collector compute
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from dataclasses import asdict
 from typing import Final
 
 from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
 from brokers.adapters.health import AffectedObjects, Health
-from brokers.adapters.types import Node, Queue, SiteRole
+from brokers.adapters.types import Node, Queue, SiteRole, list_restrictions
+from brokers.utils.naming import escape_for_storage, queue_name
 from monitoring.timeseries.metric import PERCENTILE_METRICS
 from monitoring.timeseries.subject import Subject, subject_of_queue
 
@@ -26,6 +29,8 @@ METRICS_AGGREGATED_BY_MAX: Final = ("oldest_age", "replica_lag", "replica_lag_by
 """Queue metrics whose cluster value is the maximum over all queues."""
 TRAFFIC_CONTROL_METRICS: Final = ("paused_indefinitely", "breaker_open", "delivery_rate_limit")
 """Queue metrics that exist only while the queue is paused, has a circuit breaker or has a rate limit."""
+OWNER_FIELDS: Final = {"memory_share": "memory_owners", "disk_left_share": "disk_owners"}
+"""The attribute of ``Node`` that explains each metric."""
 MAX_WAIT_S: Final = 86_400.0
 """The cap on the estimated wait time, which is infinite if no messages are consumed."""
 _QUEUE_METRICS: Final = {
@@ -75,11 +80,21 @@ def site_role_values(role: SiteRole) -> Values:
     return {"site_read_only": float(role != "primary"), "site_fenced": float(role == "fenced")}
 
 
-def affected_objects(nodes: Iterable[Node], health: Health | None) -> AffectedObjects:
-    """Return the objects behind each cluster metric, such as the shovels that are down."""
+def affected_objects(nodes: Collection[Node], health: Health | None) -> AffectedObjects:
+    """Return the objects behind each cluster metric, such as the shovels that are down.
+
+    For the node metrics in ``OWNER_FIELDS``, map each node's name to its largest owners as JSON.
+    """
     affected = {} if health is None else dict(health.affected_objects())
     if exchanges := {name for node in nodes for name in node.unroutable_exchanges}:
         affected["unroutable_rate"] = dict.fromkeys(exchanges, "")
+    for item in list_restrictions(nodes):
+        label = escape_for_storage(queue_name(item.vhost, item.queue) if item.queue else item.vhost)
+        affected["restrictions"] = {**affected.get("restrictions", {}), label: item.resource}
+    for metric, field in OWNER_FIELDS.items():
+        for node in nodes:
+            if owners := getattr(node, field):
+                affected[metric] = {**affected.get(metric, {}), node.name: json.dumps([*map(asdict, owners)])}
     return affected
 
 
@@ -275,6 +290,7 @@ def node_summary_values(nodes: Sequence[Node]) -> Values:
     unroutable = [node.unroutable_rate for node in running if node.unroutable_rate is not None]
     return {
         **({"unroutable_rate": sum(unroutable)} if unroutable else {}),
+        "restrictions": float(len(list_restrictions(running))),
         "reachable": 1.0,
         "nodes": float(len(nodes)),
         "nodes_running": float(len(running)),

@@ -134,6 +134,7 @@ _METRICS: Final = (
     Metric(76, "health_checks_unreadable", _("Incomplete health checks"), "count", _CLUSTER),
     Metric(77, "queues_without_statistics", _("Queues without statistics"), "count", _CLUSTER),
     Metric(78, "unroutable_rate", _("Unroutable"), "messages/s", _CLUSTER),
+    Metric(89, "restrictions", _("Queues and virtual hosts with blocked publishers"), "count", _CLUSTER),
     Metric(80, "heartbeat_age", _("Time since last heartbeat"), "seconds", ("console",)),
     Metric(81, "site_read_only", _("Site is read-only"), "flag", _CLUSTER),
     Metric(82, "site_fenced", _("Site is fenced"), "flag", _CLUSTER),

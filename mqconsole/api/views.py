@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field
 
 from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
-from brokers.adapters.types import Queue, SiteRole
+from brokers.adapters.types import Queue, ResourceOwner, Restriction, SiteRole
 from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.locations import store_warning
@@ -88,6 +88,11 @@ class NodeDetail(ResponseSchema):
     certificate_days: float | None = Field(description="Days until the TLS certificate expires.")
     elections: int | None = Field(description="Elections that this node has started since its start.")
     alarms: list[str] = Field(description="Active resource alarms: `memory`, `disk`.")
+    restrictions: list[Restriction] = Field(description="Blocked publishers without an alarm, up to 20.")
+    memory_owners: list[ResourceOwner] = Field(description="The five largest owners of memory.")
+    disk_owners: list[ResourceOwner] = Field(description="The five largest replicas on disk.")
+    memory_by_vhost: dict[str, int] = Field(description="Bytes. An empty name is for clients before login.")
+    stored_by_vhost: dict[str, int] = Field(description="Message bytes in the queues that this node leads.")
     fenced: dict[str, str] = Field(description="The reason for each fenced replica, by Raft group.")
     repairing: int | None = Field(description="Replicas that are being rebuilt from their leaders.")
     scan_progress: float | None = Field(description="Progress of the running disk scan, from 0 to 1.")

@@ -25,7 +25,7 @@ from brokers.utils.authorization import VIEW
 
 _STATES: Final = {
     "running": gettext_lazy("running"),
-    "blocked": gettext_lazy("blocked by an alarm"),
+    "blocked": gettext_lazy("blocked"),
     "flow": gettext_lazy("in flow control"),
     "closing": gettext_lazy("closing"),
 }

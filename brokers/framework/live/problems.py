@@ -10,7 +10,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from brokers.adapters.health import LINK_CHECKS, Health, Link
-from brokers.adapters.types import Node, Queue
+from brokers.adapters.types import Node, Queue, list_restrictions
+from brokers.framework.live.owners import describe_restriction
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
 
@@ -41,6 +42,8 @@ def find_problems(state: State) -> list[Problem]:
     problems += [
         Problem(text, "nodes") for node in state.nodes.copy().values() for text in _node_problems(node)
     ]
+    restrictions = list_restrictions(state.nodes.copy().values())
+    problems += [Problem(describe_restriction(item), "nodes") for item in restrictions[:MAX_NAMES]]
     if state.is_stale:
         problems.append(
             Problem(_("The cluster has stopped sending updates. This page is out of date."), "nodes")

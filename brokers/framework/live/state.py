@@ -418,11 +418,29 @@ def _sample_of(at: float, *values: float | None) -> Sample:
     return Sample(at, *(math.nan if value is None else value for value in values))
 
 
+def _filter_node(scope: Scope, node: Node) -> Node:
+    """Remove the names outside ``scope``. Only users who may see the whole cluster see the owners."""
+    restrictions = tuple(
+        item
+        for item in node.restrictions
+        if (scope.includes(item.vhost, item.queue) if item.queue else scope.overlaps_vhost(item.vhost))
+    )
+    return replace(
+        node,
+        unroutable_exchanges=(),
+        memory_owners=(),
+        disk_owners=(),
+        memory_by_vhost={},
+        stored_by_vhost={},
+        restrictions=restrictions,
+    )
+
+
 def _filter_change(scope: Scope, change: ClusterUpdate) -> ClusterUpdate:
     """Return the part of ``change`` that is visible within ``scope``."""
     return replace(
         change,
-        nodes=tuple(replace(node, unroutable_exchanges=()) for node in change.nodes),
+        nodes=tuple(_filter_node(scope, node) for node in change.nodes),
         queues=tuple(queue for queue in change.queues if scope.includes(*queue.key)),
         removed_queues=tuple(key for key in change.removed_queues if scope.includes(*key)),
         rates={},

@@ -150,6 +150,13 @@ _BUILTIN_RULES: Final = (
         message=_("Unroutable messages are being published at {value}."),
     ),
     _builtin(
+        "publishers-blocked", "cluster", "restrictions", threshold=0, duration=15, keep_firing=MINUTE,
+        name=_("Publishers blocked"),
+        description=_("A queue exceeds its share of a node's memory or disk space, or a virtual host has "
+            "reached max-bytes. Only its publishers are blocked; no messages are lost."),
+        message=_("Queues and virtual hosts with blocked publishers: {value}."),
+    ),
+    _builtin(
         "memory-watermark", "node", "memory_share", threshold=0.95, clear_threshold=0.9, duration=5,
         keep_firing=30, severity="critical", name=_("Memory usage high"),
         description=_("A node is at or near its memory high watermark. At the watermark, all publishers are "

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import dropwhile
 from typing import NamedTuple
@@ -59,6 +60,8 @@ class Finding(NamedTuple):
     is_deleted: bool = False
     onset: float | None = None
     affected: Mapping[str, str] = {}
+    owners: Sequence[Mapping[str, object]] = ()
+    """The fields of each ``ResourceOwner`` that explains a node's metric."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +93,10 @@ def evaluate(
         if rule.subject_kind == "cluster" and rule.comparison == "above":
             affected = snapshot.affected.get(rule.metric, {})
             findings = {subject: finding._replace(affected=affected) for subject, finding in findings.items()}
+        elif rule.subject_kind == "node":
+            for node, owners in snapshot.affected.get(rule.metric, {}).items():
+                if node in findings:
+                    findings[node] = findings[node]._replace(owners=json.loads(owners))
     for subject in _open_subjects(open_alerts):
         if subject not in findings:
             findings[subject] = _finding_for_unmatched(rule, subject, subjects, snapshot.unavailable_metrics)

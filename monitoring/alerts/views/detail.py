@@ -14,6 +14,7 @@ from django.utils import timezone
 from brokers.framework.live.charts import Annotation
 from brokers.framework.live.page import Context, Part, Rows
 from brokers.framework.live.state import Delta, State
+from monitoring.alerts.descriptions import list_owners
 from monitoring.alerts.views import filters, runbooks
 from monitoring.alerts.views.active import AlertsTab
 from monitoring.alerts.views.chart import AlertChart, draw
@@ -79,6 +80,7 @@ class AlertPage(AlertsTab):
             "effects_count": effects.count(),
             "previous_alerts": list(earlier.filter(fired__isnull=False)[:MAX_EARLIER_SHOWN]),
             "suggested_actions": list(remedies_for(alert, self.cluster.slug)),
+            "owners": [("", owner) for owner in list_owners(alert) if self._is_open],
             "runbook": runbooks.find(alert.rule.slug),
             "chart": self._chart(alert),
             "threshold": _threshold_line(alert.rule),
@@ -143,6 +145,7 @@ class AlertPage(AlertsTab):
             return
         yield Part("alerts/_state.html")
         yield Part("alerts/_diagnosis.html")
+        yield Part("alerts/_owners.html")
         yield Part("alerts/_details.html")
         yield Part("alerts/_chart.html")
         yield Part("alerts/_related.html")

@@ -63,6 +63,7 @@ _LINKS_BY_RULE: Final = {
     "pause-forgotten": (_QUEUE, _RESUME),
     "breaker-open": (_QUEUE, _CONSUMERS, _RESUME),
     "unroutable-messages": (_RemedyLink(_("View exchanges"), "exchanges", query="?sort=-dropped"),),
+    "publishers-blocked": (_NODES, _LARGEST),
     "memory-watermark": (_NODE, _LARGEST),
     "disk-watermark": (_NODE, _LARGEST),
     "disk-full-forecast": (_NODE, _LARGEST),

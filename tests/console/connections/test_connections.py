@@ -42,7 +42,7 @@ def _page(client: Client, name: str, *args: str, query: str = "") -> str:
 def test_connection_list_shows_blocked_connections(viewer: Client, clients: FakeCluster) -> None:
     html = _page(viewer, "connections")
     assert "shop" in html
-    assert "blocked by an alarm" in html
+    assert "</span>blocked</span>" in html
     assert "&lt;b&gt;report" in html
     assert "<b>report" not in html
 

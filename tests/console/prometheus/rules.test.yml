@@ -139,6 +139,24 @@ tests:
               summary: "Cluster gone is unreachable."
               runbook_url: https://mq.example.org/runbooks/cluster-unreachable/
 
+  - name: two nodes block the publishers of one virtual host
+    interval: 15s
+    input_series:
+      - series: 'mqconsole_vhost_restrictions{cluster="c", node="node1", vhost="shop"}'
+        values: 1x20
+      - series: 'mqconsole_vhost_restrictions{cluster="c", node="node2", vhost="shop"}'
+        values: 1x20
+      - series: 'mqconsole_vhost_restrictions{cluster="c", node="node1", vhost="/"}'
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MqconsolePublishersBlocked
+        exp_alerts:
+          - exp_labels: {cluster: c, vhost: shop, severity: warning, rule: publishers-blocked}
+            exp_annotations:
+              summary: "Publishers in virtual host shop (cluster c) are blocked, because it or one of its queues stores too much."
+              runbook_url: https://mq.example.org/runbooks/publishers-blocked/
+
   - name: disks and memory near their limits
     interval: 15s
     input_series:

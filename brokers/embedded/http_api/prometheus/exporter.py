@@ -27,7 +27,12 @@ from brokers.embedded.http_api.prometheus.histograms import (
     QUEUE_PERCENTILES,
     RECEIVED_SIZES,
 )
-from brokers.embedded.http_api.prometheus.nodes import AMQP_LABELS, NODE_FAMILIES, queue_type_metrics
+from brokers.embedded.http_api.prometheus.nodes import (
+    AMQP_LABELS,
+    NODE_FAMILIES,
+    VHOST_METRICS,
+    queue_type_metrics,
+)
 from brokers.embedded.http_api.prometheus.objects import (
     CHANNEL_FAMILIES,
     CONNECTION_FAMILIES,
@@ -100,6 +105,13 @@ class Exporter(ABC):
                 metrics += queue_type_metrics(queue_type)
             self._exposition.add(prefix, metrics, [(node, labels)])
             if endpoint != "detailed":
+                vhosts = {
+                    *node.memory_by_vhost,
+                    *node.stored_by_vhost,
+                    *(item.vhost for item in node.restrictions),
+                }
+                pairs = [((node, vhost), {**labels, "vhost": vhost}) for vhost in sorted(vhosts)]
+                self._exposition.add(CONSOLE_PREFIX, VHOST_METRICS, pairs)
                 self._exposition.add_histograms(CONSOLE_PREFIX, NODE_HISTOGRAMS, [(node, labels)])
                 self._exposition.add_histograms(prefix, [RECEIVED_SIZES], [(node, {**labels, **AMQP_LABELS})])
 

@@ -256,6 +256,7 @@ EXTRA_METRICS: Final = (
     ),
     NodeMetric("node_cpu_ratio", "CPU usage (1 is one full core)", lambda node: node.cpu),
     NodeMetric("node_elections_total", "Elections started by the node", lambda node: node.elections, COUNTER),
+    _counter("node_evictions_total", "Connections and links that were closed to free memory", "evictions"),
     _disk_metric(
         "node_disk_scan_progress_ratio",
         "Progress of the disk scan, or 0 if none runs",
@@ -284,3 +285,22 @@ EXTRA_METRICS: Final = (
     ),
 )
 """Metrics that have no RabbitMQ equivalent."""
+
+VHOST_METRICS: Final[tuple[ExportedMetric[tuple[Node, str]], ...]] = (
+    ExportedMetric(
+        "vhost_memory_bytes",
+        "Memory that the virtual host uses on the node. The name is empty for clients that have not logged in",
+        lambda pair: pair[0].memory_by_vhost.get(pair[1], 0),
+    ),
+    ExportedMetric(
+        "vhost_stored_bytes",
+        "Message bytes in the queues that the node leads. max-bytes limits the sum of all nodes",
+        lambda pair: pair[0].stored_by_vhost.get(pair[1], 0),
+    ),
+    ExportedMetric(
+        "vhost_restrictions",
+        "Queues whose publishers the node blocks without an alarm, plus 1 if max-bytes is reached",
+        lambda pair: sum(item.vhost == pair[1] for item in pair[0].restrictions),
+    ),
+)
+"""The metrics of a (node, virtual host) pair."""

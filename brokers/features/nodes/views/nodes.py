@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Final
 
 from django.core.cache import cache
@@ -14,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.health import Health
-from brokers.adapters.types import Node
+from brokers.adapters.types import Node, ResourceOwner, list_restrictions
 from brokers.features.nodes.operations.disk_damage import ScanDisk
 from brokers.features.nodes.operations.leadership import Rebalance, SetAutoRebalance
 from brokers.features.nodes.operations.maintenance import (
@@ -41,6 +42,21 @@ from brokers.utils.installation import format_join_command
 MAX_RECENT_OPERATIONS: Final = 8
 USAGE_CACHE_TTL_S: Final = 2
 """All viewers share one cached resource usage report per node for this long."""
+MAX_OWNERS: Final = 5
+
+
+def _owners_context(nodes: Sequence[Node]) -> dict[str, Any]:
+    """Return the restrictions and the largest owners of ``nodes``. A queue is listed with its largest replica."""
+    context: dict[str, Any] = {"restrictions": list_restrictions(nodes)}
+    for field in ("memory_owners", "disk_owners"):
+        owners = [
+            (node.name if len(nodes) > 1 else "", owner) for node in nodes for owner in getattr(node, field)
+        ]
+        largest: dict[ResourceOwner, tuple[str, ResourceOwner]] = {}
+        for name, owner in sorted(owners, key=lambda entry: -entry[1].bytes):
+            largest.setdefault(replace(owner, bytes=0), (name, owner))
+        context[field] = list(largest.values())[:MAX_OWNERS]
+    return context
 
 
 class NodePage(Page):
@@ -50,7 +66,9 @@ class NodePage(Page):
     partials: ClassVar[Sequence[str]] = (
         "nodes/detail/_state.html",
         "nodes/detail/_alerts.html",
+        "nodes/_restrictions.html",
         "nodes/detail/_metrics.html",
+        "nodes/_largest_owners.html",
         "nodes/detail/_load.html",
         "nodes/detail/_operations.html",
     )
@@ -70,6 +88,7 @@ class NodePage(Page):
         distribution = placement.leader_distribution(state)
         operations = self.cluster.operations.select_related("created_by").filter(params__node=name)
         return {
+            **_owners_context([node] if node else []),
             "node": node,
             "name": name,
             "missing": node is None and state.connection_error is None,
@@ -151,6 +170,7 @@ class NodesPage(Page):
         nodes = tuple(self.records(state))
         health = state.health or Health()
         return {
+            **_owners_context(nodes),
             "nodes": nodes,
             "problems": [
                 *damage_problems(state),
@@ -174,6 +194,8 @@ class NodesPage(Page):
         node_counts = len(context["nodes"]), context["running"]
         yield Part("nodes/_quorum.html", depends_on=node_counts)
         yield Part("nodes/_health.html", depends_on=(context["problems"], context["disabled_feature_flags"]))
+        yield Part("nodes/_restrictions.html", depends_on=context["restrictions"])
+        yield Part("nodes/_largest_owners.html")
         yield Part("nodes/_fault_tolerance.html", depends_on=(node_counts, context["fault_tolerance"]))
         yield Part("nodes/_upgrade.html", depends_on=(context["versions"], self.feed_version))
         yield Part("nodes/_leader_distribution.html", depends_on=context["leader_distribution"])

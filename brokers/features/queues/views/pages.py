@@ -18,7 +18,7 @@ from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Consumer, Publishers
 from brokers.adapters.interfaces.topology import Binding, EffectiveSettings
 from brokers.adapters.listing import ALL, Listing, Query
-from brokers.adapters.types import Queue, QueueKey
+from brokers.adapters.types import Queue, QueueKey, list_restrictions
 from brokers.features.topology.views.pages import unbind_query
 from brokers.framework.live import charts
 from brokers.framework.live.page import Context, Page, Part, PollingPage, RecentActivity, Rows
@@ -261,6 +261,11 @@ class BaseQueuePage(Page):
             "tab": self.tab,
             "queue": queue,
             "missing": queue is None and state.connection_error is None,
+            "restrictions": [
+                item
+                for item in list_restrictions(state.nodes.copy().values())
+                if item.vhost == self.key[0] and item.queue in ("", self.key[1])
+            ],
             "has_data_loss": queue is not None and has_data_loss(state, queue),
             "unsupported_reasons": {
                 "purge": unsupported.get("change_topology", ""),
@@ -277,6 +282,7 @@ class BaseQueuePage(Page):
                 context["state"].connection_error is None,
             ),
         )
+        yield Part("nodes/_restrictions.html", depends_on=context["restrictions"])
         yield Part("traffic_control/_restrictions.html", depends_on=(context["queue"],))
         yield from super().parts(context)
 

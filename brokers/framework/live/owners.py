@@ -1,0 +1,43 @@
+"""Describes the owners of memory and disk space, and the restrictions that block their publishers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from django.utils.translation import gettext
+from django.utils.translation import gettext_noop as _
+
+from brokers.adapters.types import ResourceOwner, Restriction
+from brokers.utils.naming import queue_name
+
+_OWNER_TEXTS: Final = {
+    "connection": (_("connection {name}"), _("Close the connection, or fix its client.")),
+    "link": (_("link {name}"), _("Pause the link, or lower its prefetch count.")),
+    "queue": (_("queue {name}"), _("Consume or purge the queue, or limit its length.")),
+    "publishes": (_("uncommitted publishes in {vhost}"), _("Check for slow disks and lagging replicas.")),
+    "topology": (_("topology of {vhost}"), _("Delete unused queues and bindings, or set max-queues.")),
+    "connections": (_("all connections to {vhost}"), _("Close unused connections, or set max-connections.")),
+}
+"""The label and the advice for each kind of owner."""
+_RESTRICTION_TEXTS: Final = {
+    "memory": _("Publishers of queue {name} are blocked: it exceeds its share of a node's memory."),
+    "disk": _("Publishers of queue {name} are blocked: it exceeds its share of a node's disk space."),
+    "max-bytes": _("Publishers in virtual host {vhost} are blocked: it has reached its limit max-bytes."),
+}
+
+
+def describe_owner(owner: ResourceOwner) -> str:
+    if not owner.vhost and not owner.name:
+        return gettext("clients that have not logged in")
+    name = queue_name(owner.vhost or "/", owner.name)
+    return gettext(_OWNER_TEXTS[owner.kind][0]).format(name=name, vhost=owner.vhost)
+
+
+def get_advice(owner: ResourceOwner) -> str:
+    """Return a sentence that says how to reduce the usage of ``owner``."""
+    return gettext(_OWNER_TEXTS[owner.kind][1])
+
+
+def describe_restriction(restriction: Restriction) -> str:
+    name = queue_name(restriction.vhost, restriction.queue)
+    return gettext(_RESTRICTION_TEXTS[restriction.resource]).format(name=name, vhost=restriction.vhost)
