@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
-from tests.bench import delivery_rate, message_groups, mqtt, shovel, standby
+from tests.bench import delivery_rate, message_groups, mqtt, noisy_neighbor, shovel, standby
 from tests.bench.deployments import Starter, on_five_nodes, on_loopback, with_shovel_plugin
 from tests.bench.machines import ROUND_TRIP_MS, on_machines
 from tests.bench.results import BROKERS, BUILDS, CLASSIC, DISK, MOSQUITTO, RABBITMQ, Metrics
@@ -296,7 +296,36 @@ MQTT: Final = (
     ),
 )
 
-SECTIONS: Final = {"table": TABLE, "mqtt": MQTT, "features": FEATURES, "standby": STANDBY}
+NOISY_NEIGHBOR: Final = tuple(
+    Case(
+        key,
+        f"Noisy neighbor with {neighbor}: {title}",
+        partial(noisy_neighbor.measure, uses_transaction=uses_transaction),
+        metric,
+        targets,
+        starter=noisy_neighbor.with_memory_limit,
+        needs_new_cluster=True,
+        max_runs=1,
+        setup_s=10,
+    )
+    for key, neighbor, uses_transaction in (
+        ("neighbor-transaction", "an open transaction", True),
+        ("neighbor-queue", "an unread queue", False),
+    )
+    for title, metric, targets in (
+        ("messages confirmed", "confirmed_percent", [Target(100, None)]),
+        ("p99 confirm latency", "confirm_p99_ms", []),
+        ("data that the neighbor sent", "neighbor_mb", []),
+    )
+)
+
+SECTIONS: Final = {
+    "table": TABLE,
+    "mqtt": MQTT,
+    "noisy-neighbor": NOISY_NEIGHBOR,
+    "features": FEATURES,
+    "standby": STANDBY,
+}
 """The tables, by their name in ``--only`` and in the markers of the page."""
 
 
@@ -390,6 +419,7 @@ TARGETS: Final = (
     *(replace(case, targets=[Target(1, CLASSIC)]) for case in TABLE if CLASSIC in case.subjects),
     *(sweep.case(point) for sweep in SWEEPS if sweep.p99_targets for point in sweep.points),
     *MQTT,
+    *(case for case in NOISY_NEIGHBOR if case.targets),
     *FEATURES,
     *STANDBY,
 )

@@ -45,6 +45,7 @@ ORDER: Final = (
     "frozen-leader",
     "connections",
     "mqtt",
+    "noisy-neighbor",
     "features",
     "backlog",
     "replicas",
