@@ -23,7 +23,7 @@ def test_definitions_round_trip_through_rabbitmq(
 ) -> None:
     call, api = nodes.control.call, cluster._management
     call("set_vhost", {"name": "moved"})
-    call("set_vhost_limits", {"vhost": "moved", "limits": {"max-queues": 50}})
+    call("set_vhost_limits", {"vhost": "moved", "limits": {"max-queues": 50, "max-bytes": 1 << 30}})
     call("set_user", {"name": "ann", "password": "the password of ann", "tags": ["monitoring"]})
     call("set_user_limits", {"user": "ann", "limits": {"max-channels": 20}})
     call("set_permissions", {"user": "ann", "vhost": "moved", "configure": ".*", "write": ".*", "read": ".*"})

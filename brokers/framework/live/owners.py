@@ -15,7 +15,7 @@ _OWNER_TEXTS: Final = {
     "link": (_("link {name}"), _("Pause the link, or lower its prefetch count.")),
     "queue": (_("queue {name}"), _("Consume or purge the queue, or limit its length.")),
     "publishes": (_("uncommitted publishes in {vhost}"), _("Check for slow disks and lagging replicas.")),
-    "topology": (_("topology of {vhost}"), _("Delete unused queues and bindings, or set max-queues.")),
+    "topology": (_("topology of virtual host {vhost}"), _("Delete unused queues and bindings, or set max-queues.")),
     "connections": (_("all connections to {vhost}"), _("Close unused connections, or set max-connections.")),
 }
 """The label and the advice for each kind of owner."""
@@ -29,7 +29,8 @@ _RESTRICTION_TEXTS: Final = {
 def describe_owner(owner: ResourceOwner) -> str:
     if not owner.vhost and not owner.name:
         return gettext("clients that have not logged in")
-    name = queue_name(owner.vhost or "/", owner.name)
+    name = owner.name.partition(" -> ")[0] if owner.kind == "connection" else owner.name
+    name = queue_name(owner.vhost or "/", name)
     return gettext(_OWNER_TEXTS[owner.kind][0]).format(name=name, vhost=owner.vhost)
 
 

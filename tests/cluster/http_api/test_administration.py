@@ -109,6 +109,15 @@ def test_permissions_and_limits(api: httpx.Client) -> None:
         assert api.get(path).json() == []
 
 
+def test_max_bytes_is_exported_and_survives_limits_that_omit_it(api: httpx.Client) -> None:
+    put(api, "vhosts/capped")
+    put(api, "vhost-limits/capped/max-bytes", {"value": 1 << 40})
+    put(api, "parameters/vhost-limits/capped/limits", {"value": {"max-queues": 1}})
+    assert api.get("definitions/capped").json()["limits"] == {"max-bytes": 1 << 40, "max-queues": 1}
+    api.delete("parameters/vhost-limits/capped/limits").raise_for_status()
+    assert api.get("vhost-limits/capped").json() == []
+
+
 def test_vhost_metadata_and_deletion_protection(api: httpx.Client) -> None:
     assert put(api, "vhosts/shop", {"description": "Shop", "tags": "a,b", "tracing": "true"}) == 201
     vhost = api.get("vhosts/shop").json()

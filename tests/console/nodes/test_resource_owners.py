@@ -19,6 +19,7 @@ from brokers.framework.ui.form_values import format_exact_size, parse_size
 from brokers.models import Cluster
 from brokers.utils.permission_scope import Scope
 from monitoring.models import Alert
+from mqconsole.api.views import NodeDetail
 from tests.console.alerts.test_evaluation import Clock
 from tests.console.clusters.test_health import firing_after_a_while, page
 from tests.console.fakes.cluster import FakeCluster, node, queue
@@ -79,7 +80,7 @@ def test_nodes_pages_name_the_owners_with_their_actions(busy: FakeCluster, admin
         "queue shop: orders",
         "90.0 MiB",
         "70.0 MiB",
-        "topology of crm",
+        "topology of virtual host crm",
         "clients that have not logged in",
     ):
         assert text in html
@@ -146,6 +147,12 @@ def test_watermark_alerts_follow_the_largest_owners_until_they_resolve(
     alert.refresh_from_db()
     assert alert.resolved is not None
     assert "Largest owners: link shop: far (10.0 MiB)" in alert.text
+
+
+def test_owners_are_exported(busy: FakeCluster, viewer: Client) -> None:
+    assert "orders" in viewer.get("/clusters/local/nodes/?format=csv").getvalue().decode()
+    detail = NodeDetail.model_validate(busy.nodes[1]).model_dump(mode="json")
+    assert detail["restrictions"][1] == {"vhost": "crm", "queue": "", "resource": "max-bytes"}
 
 
 def test_metrics_by_virtual_host(busy: FakeCluster, viewer: Client) -> None:

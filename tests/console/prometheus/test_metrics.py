@@ -78,7 +78,7 @@ def busy_cluster(row: Cluster, fake: FakeCluster) -> FakeCluster:
     fake.nodes[1] = node(
         1, channels=3, consumers=2, publishers=1, memory_limit=400_000_000, disk_limit=50_000_000, files=40,
         files_limit=1024, elections=2, cpu=0.25, totals=TOTALS, queue_totals={"quorum": QUORUM},
-        damaged_records=0, scan_progress=0.5, scan_finished_at=1_700_000_000.0,
+        damaged_records=0, scan_progress=0.5, scan_finished_at=1_700_000_000.0, stored_by_vhost={"/": 70},
     )  # fmt: skip
     fake.nodes[2] = replace(fake.nodes[2], alarms=("memory",))
     fake.nodes[3] = node(3, state="down")

@@ -126,7 +126,11 @@ class SetVHostView(AccessControlView):
 
     def clean_limits(self, form: QueryDict) -> dict[str, int | None]:
         limits = parse_edited_limits(form, [name for name in LIMITS if name != MAX_BYTES], MAX_VHOST_LIMIT)
-        return {**limits, MAX_BYTES: parse_size(form[MAX_BYTES])} if is_edited(form, MAX_BYTES) else limits
+        return (
+            {**limits, MAX_BYTES: parse_size(form.get(MAX_BYTES, ""))}
+            if is_edited(form, MAX_BYTES)
+            else limits
+        )
 
     def clean_tracing(self, form: QueryDict) -> bool | None:
         form = self._with_checkbox(form)
