@@ -73,6 +73,9 @@ def test_sums_over_nodes_count_everything_once(cluster: Cluster) -> None:
         assert total(cluster, "rabbitmq_queues") == 2
         # A node's own statistics are sampled periodically, and later than those of its queues.
         cluster.wait_for(lambda: total(cluster, "rabbitmq_connections") == 1, "the connection count")
+        cluster.wait_for(lambda: total(cluster, "mqconsole_vhost_stored_bytes") >= 8, "the stored bytes")
+        assert total(cluster, "mqconsole_vhost_memory_bytes") > 0
+        assert total(cluster, "mqconsole_vhost_restrictions") == 0
         assert total(cluster, "rabbitmq_queue_messages", "/metrics/per-object") == 2
         assert total(cluster, "rabbitmq_connection_channels", "/metrics/per-object") == 1
         detailed = (
