@@ -81,6 +81,15 @@ def test_a_full_cluster_still_serves_the_console(cluster: Cluster) -> None:
     assert cluster.metadata.apply(queue("third", "q")).error is None
 
 
+def test_a_small_vhost_grows_in_a_full_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(topology_size, "MAX_CLUSTER_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(topology_size, "RESERVED_VHOST_BYTES", LIMIT_BYTES // 16)
+    fill(cluster, "first", exchange)
+    assert "topology of the cluster" in fill(cluster, "second", exchange)
+    assert "topology of the cluster" in fill(cluster, "third", lambda vhost, name: queue(vhost, name, {}))
+    assert cluster.metadata.state.vhosts["third"].size > LIMIT_BYTES // 20
+
+
 def test_a_policy_counts_for_every_queue_whichever_is_first(cluster: Cluster) -> None:
     cluster.commit(policy("/", "p"))
     fill(cluster, "/", lambda vhost, name: queue(vhost, name, {}))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from msgspec import Struct
 
@@ -67,6 +68,10 @@ class Subscription(NamedTuple):
         """The name under which ``queue`` holds the subscription's messages."""
         return self.topic_filter if is_shared(self.topic_filter) else self.session_id
 
+    @property
+    def checksum(self) -> int:
+        return crc32(self.topic_filter.encode())
+
     def to_binding(self, vhost: str) -> Binding:
         arguments = {_SESSION: self.session_id, _FILTER: self.topic_filter, _OPTIONS: self.options}
         if self.identifier:
@@ -114,6 +119,8 @@ class Will(Struct, frozen=True, array_like=True, gc=False):
     properties: bytes
     """In MQTT's encoding, without their length."""
     delay_s: int
+    owner: str = ""
+    """The user of the connection, toward whose limits the will counts."""
 
     @property
     def size(self) -> int:
@@ -151,10 +158,13 @@ class Session(Struct, frozen=True, array_like=True, gc=False):
     """Distinguishes the generations of QoS 2 messages, which start from 0 again after an adoption."""
     will: Will | None = None
     exchanges: Exchanges = NO_EXCHANGES
+    retained_filters: tuple[int, ...] = ()
+    """The checksums of the acknowledged topic filters whose retained messages are not all queued yet."""
 
     @property
     def size(self) -> int:
-        return SESSION_BYTES + len(self.id) + (self.will.size if self.will else 0) + self.exchanges.size
+        size = SESSION_BYTES + len(self.id) + self.exchanges.size + 8 * len(self.retained_filters)
+        return size + (self.will.size if self.will else 0)
 
     @property
     def expires_at(self) -> int | None:
@@ -176,8 +186,14 @@ class MqttState:
         self.due_wills: dict[str, tuple[Will, ...]] = {}
         """The wills that must be published, oldest first."""
         self.size = 0
-        self.subscriptions: dict[str, dict[Subscription, None]] = {}
-        """By client ID. After a restore, they can belong to a session that the client has replaced."""
+        self.size_by_user: dict[str, int] = {}
+        """The bytes of each user's sessions, wills and subscriptions. Those without a record belong to ``""``."""
+        self._subscription_bytes: dict[str, int] = {}
+        """By client ID."""
+        self._members: dict[str, dict[Subscription, None]] = {}
+        """The subscriptions of each shared recipient, oldest first."""
+        self.subscriptions: dict[str, dict[Subscription, int]] = {}
+        """Their sizes by client ID. After a restore, they can belong to a session that the client has replaced."""
         self.tries: dict[str, TopicTrie[Subscription]] = {}
         """By queue."""
         self.recipients: dict[str, int] = {}
@@ -204,40 +220,67 @@ class MqttState:
         session = self.sessions.get(get_client_id(recipient))
         return recipient in self.recipients or (session is not None and session.id == recipient)
 
+    def find_user(self, recipient: str) -> str:
+        """Return the user of a session or of the oldest member of a shared subscription, or "" if unknown."""
+        members = self._members.get(recipient)
+        session = self.sessions.get(get_client_id(next(iter(members)).session_id if members else recipient))
+        return session.user if session is not None and (members or session.id == recipient) else ""
+
     def store(self, client_id: str, session: Session | None) -> None:
         """Replace a client's session, or remove it if ``session`` is None."""
-        if (previous := self.sessions.pop(client_id, None)) is not None:
-            self.size -= previous.size
+        for sign, item in ((-1, self.sessions.pop(client_id, None)), (1, session)):
+            size = item.size if item else 0
+            self.size += sign * size
+            size += self._subscription_bytes.get(client_id, 0)
+            _add(self.size_by_user, item.user if item else "", sign * size)
         if session is not None:
             self.sessions[client_id] = session
-            self.size += session.size
 
     def store_due_wills(self, client_id: str, wills: tuple[Will, ...]) -> None:
-        self.size += sum(will.size for will in wills) - sum(
-            will.size for will in self.due_wills.pop(client_id, ())
-        )
+        for sign, items in ((-1, self.due_wills.pop(client_id, ())), (1, wills)):
+            for will in items:
+                self.size += sign * will.size
+                _add(self.size_by_user, will.owner, sign * will.size)
         if wills:
             self.due_wills[client_id] = wills
 
     def forget_sessions(self) -> None:
         """Remove all records. Outdated QoS 2 state would make a session drop new messages as duplicates."""
-        self.sessions, self.due_wills, self.size = {}, {}, 0
+        self.sessions, self.due_wills, self.size, self.size_by_user = {}, {}, 0, {}
+        _add(self.size_by_user, "", sum(self._subscription_bytes.values()))
 
-    def on_bound(self, key: BindingKey, binding: Binding) -> None:
+    def _charge_subscription(self, client_id: str, size: int) -> None:
+        session = self.sessions.get(client_id)
+        _add(self._subscription_bytes, client_id, size)
+        _add(self.size_by_user, session.user if session else "", size)
+
+    def on_bound(self, key: BindingKey, binding: Binding, size: int) -> None:
         if (subscription := Subscription.from_binding(binding)) is not None:
+            client_id = get_client_id(subscription.session_id)
             self._by_binding[key] = subscription
-            self.subscriptions.setdefault(get_client_id(subscription.session_id), {})[subscription] = None
+            self.subscriptions.setdefault(client_id, {})[subscription] = size
+            self._charge_subscription(client_id, size)
             self.tries.setdefault(subscription.queue, TopicTrie()).add(binding.routing_key, subscription)
             self.recipients[subscription.recipient] = self.recipients.get(subscription.recipient, 0) + 1
+            if is_shared(subscription.topic_filter):
+                self._members.setdefault(subscription.recipient, {})[subscription] = None
 
     def on_unbound(self, key: BindingKey, binding: Binding) -> None:
         if (subscription := self._by_binding.pop(key, None)) is None:
             return
         client_id = get_client_id(subscription.session_id)
-        del self.subscriptions[client_id][subscription]
+        self._charge_subscription(client_id, -self.subscriptions[client_id].pop(subscription))
         if not self.subscriptions[client_id]:
             del self.subscriptions[client_id]
         self.tries[subscription.queue].remove(binding.routing_key, subscription)
+        self._members.get(subscription.recipient, {}).pop(subscription, None)
         self.recipients[subscription.recipient] -= 1
         if not self.recipients[subscription.recipient]:
             del self.recipients[subscription.recipient]
+            self._members.pop(subscription.recipient, None)
+
+
+def _add(sizes: dict[str, int], name: str, delta: int) -> None:
+    sizes[name] = sizes.get(name, 0) + delta
+    if not sizes[name]:
+        del sizes[name]

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 MAX_VHOST_BYTES = 64 << 20
 MAX_CLUSTER_BYTES = 128 << 20
 """``control.protocol.MAX_LINE_BYTES`` is larger, because the statistics in a row can exceed their usual size."""
+RESERVED_VHOST_BYTES = 1 << 20
+"""This much of each virtual host does not count toward the cluster's limit, up to a quarter of that limit."""
+MAX_USER_ROOM_FACTOR = 8
+"""The MQTT sessions of one user may be this many times as large as the room that they leave to the others."""
 QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
 """The usual size of a row without its names and its table."""
 VALUE_BYTES = 16
@@ -77,18 +81,43 @@ def _measure_table(table: Mapping[str, object]) -> int:
     return 2 * len(text) + VALUE_BYTES * sum(map(text.count, ",[{"))
 
 
-def check_growth(state: MetadataState, vhost: VHost, added_bytes: int, action: str) -> None:
-    """Raise ``AmqpError`` 406 if ``vhost`` may not grow by ``added_bytes``.
+def check_growth(
+    state: MetadataState,
+    vhost: VHost,
+    added_bytes: int,
+    action: str,
+    user: str = "",
+    is_essential: bool = False,
+) -> None:
+    """Raise ``AmqpError`` 406 if ``vhost``, or its MQTT sessions of ``user``, may not grow by ``added_bytes``.
 
     The console's virtual host is exempt, so that the console keeps working in a full cluster. So is a standby,
-    which adds the definitions that its primary has admitted before it removes the old ones.
+    which adds the definitions that its primary has admitted before it removes the old ones. Growth that
+    ``is_essential`` for an existing session is refused only if the user itself has filled most of the topology.
     """
     if added_bytes <= 0 or vhost.name == CONSOLE_VHOST or state.site.role == "standby":
         return
-    if vhost.size + added_bytes > MAX_VHOST_BYTES:
+    user_bytes = vhost.mqtt.size_by_user.get(user, 0) + added_bytes if user else 0
+    if is_essential and user_bytes <= max(RESERVED_VHOST_BYTES, MAX_VHOST_BYTES // 2):
+        return
+    sizes = [other.size + added_bytes * (other is vhost) for other in state.application_vhosts()]
+    reserved = min(MAX_CLUSTER_BYTES // 4, sum(min(size, RESERVED_VHOST_BYTES) for size in sizes))
+    vhost_room, cluster_room = (
+        MAX_VHOST_BYTES - vhost.size - added_bytes,
+        MAX_CLUSTER_BYTES + reserved - sum(sizes),
+    )
+    is_reserved = vhost.size + added_bytes <= RESERVED_VHOST_BYTES and reserved < MAX_CLUSTER_BYTES // 4
+    if vhost_room < 0:
         scope, limit = f"vhost '{vhost.name}'", MAX_VHOST_BYTES
-    elif sum(other.size for other in state.application_vhosts()) + added_bytes > MAX_CLUSTER_BYTES:
+    elif cluster_room < 0 and not is_reserved:
         scope, limit = "the cluster", MAX_CLUSTER_BYTES
+    elif user_bytes > max(
+        RESERVED_VHOST_BYTES, MAX_USER_ROOM_FACTOR * (1 + is_essential) * min(vhost_room, cluster_room)
+    ):
+        raise errors.precondition_failed(
+            f"cannot {action}: the MQTT sessions of user '{user}' would take {user_bytes} bytes of the topology, "
+            "and leave too little to other users; end sessions, or remove subscriptions or wills"
+        )
     else:
         return
     raise errors.precondition_failed(

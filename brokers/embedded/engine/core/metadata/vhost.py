@@ -194,11 +194,11 @@ class VHost:
         if key in self._bindings:
             return False
         self._bindings[key] = binding
-        self._resource_bytes += measure_resource(binding)
+        self._resource_bytes += (size := measure_resource(binding))
         self._by_source.setdefault(binding.source, {})[key] = binding
         self._by_target.setdefault(binding.target, {})[key] = binding
         self.tables[binding.source].add(binding)
-        self.mqtt.on_bound(key, binding)
+        self.mqtt.on_bound(key, binding, size)
         return True
 
     def unbind(self, key: BindingKey) -> list[Definition]:

@@ -36,6 +36,8 @@ MAX_SUBSCRIPTIONS: Final = 10_000
 """The limit for one session. They are all removed in one step."""
 GUARANTEED_UNRELEASED: Final = 20
 """A session may have this many QoS 2 messages that await PUBREL even if the topology is full."""
+GUARANTEED_WILL_BYTES: Final = 2048
+"""The same for the will of a client that returns to its session."""
 
 
 class SessionChange(Struct, frozen=True, array_like=True, tag=True):
@@ -72,6 +74,10 @@ class SaveExchanges(SessionChange, frozen=True):
     exchanges: Exchanges
 
 
+class SaveRetainedFilters(SessionChange, frozen=True):
+    checksums: tuple[int, ...]
+
+
 class Expire(SessionChange, frozen=True):
     """Apply what is due in a disconnected session. An adopted one expires ``adopted_expiry_s`` from now."""
 
@@ -86,7 +92,9 @@ class ForgetWill(SessionChange, frozen=True):
     """Record that the will of ``connection`` was published."""
 
 
-AnySessionChange = Connect | Disconnect | Subscribe | SaveExchanges | Expire | Delete | ForgetWill
+AnySessionChange = (
+    Connect | Disconnect | Subscribe | SaveExchanges | SaveRetainedFilters | Expire | Delete | ForgetWill
+)
 
 
 def build_command(changes: Sequence[SessionChange], now_ms: int) -> Command:
@@ -149,10 +157,15 @@ class SessionEditor:
             self._subscribe(session, change)
             return
         elif isinstance(change, SaveExchanges):
-            if len(change.exchanges.received) > GUARANTEED_UNRELEASED:
-                added_bytes = change.exchanges.size - session.exchanges.size
-                check_growth(self._state, self._vhost, added_bytes, "record the QoS 2 messages")
+            added_bytes = change.exchanges.size - session.exchanges.size
+            is_essential = len(change.exchanges.received) <= GUARANTEED_UNRELEASED
+            check_growth(
+                self._state, self._vhost, added_bytes, "record the QoS 2 messages", session.user, is_essential
+            )
             mqtt.store(client_id, replace(session, exchanges=change.exchanges))
+            return
+        elif isinstance(change, SaveRetainedFilters):
+            mqtt.store(client_id, replace(session, retained_filters=change.checksums))
             return
         elif isinstance(change, Delete):
             self.end(client_id)
@@ -163,7 +176,15 @@ class SessionEditor:
     def _connect(self, change: Connect, previous: Session | None, now_ms: int) -> None:
         client_id, session = change.client_id, replace(change.session, is_connected=True, changed_at=now_ms)
         added_bytes = session.size - (previous.size - previous.exchanges.size if previous else 0)
-        check_growth(self._state, self._vhost, added_bytes, "store the MQTT session")
+        is_essential = previous is not None and added_bytes <= GUARANTEED_WILL_BYTES
+        if previous is not None and previous.will is not None and client_id in self._mqtt.due_wills:
+            added_bytes, is_essential = (
+                added_bytes + previous.will.size,
+                False,
+            )  # Wills pile up during an alarm.
+        check_growth(
+            self._state, self._vhost, added_bytes, "store the MQTT session", session.user, is_essential
+        )
         if previous is not None and (previous.changed_at or not is_persistent(previous.id)):
             # A takeover ends the previous connection like any other loss (section 3.1.4).
             disconnect = Disconnect(change.vhost, client_id, previous.connection)
@@ -173,6 +194,7 @@ class SessionEditor:
         if (previous := self._mqtt.find(client_id)) is not None:
             salt = previous.salt or session.salt
             session = replace(session, id=previous.id, salt=salt, exchanges=previous.exchanges)
+            session = replace(session, retained_filters=previous.retained_filters)
         self._mqtt.store(client_id, session)
 
     def _expire(self, client_id: str, session: Session, now_ms: int) -> None:
@@ -208,7 +230,8 @@ class SessionEditor:
             self._state.queue(vhost.name, binding.destination)
         if len(current | added) > MAX_SUBSCRIPTIONS:
             raise errors.precondition_failed(f"an MQTT session may have {MAX_SUBSCRIPTIONS} subscriptions")
-        check_growth(self._state, vhost, sum(map(vhost.measure_addition, bindings)), "add the subscription")
+        added_bytes = sum(map(vhost.measure_addition, bindings))
+        check_growth(self._state, vhost, added_bytes, "add the subscription", session.user)
         self._added += [binding for binding in bindings if vhost.bind(binding)]
         filters = dict.fromkeys((*added, *change.removed_filters))
         self._unbind(
