@@ -228,6 +228,10 @@ class Mqtt(Section):
     """Max unacknowledged messages that are sent to a client. An MQTT 5 client can lower it."""
     MQ_MQTT_MAX_SESSION_EXPIRY = Variable(integer(0, 2**32 - 1), 86_400)
     """Max seconds for which the session of a disconnected client is stored; 4294967295 means forever"""
+    MQ_MQTT_MAX_SESSION_BYTES = Variable(integer(1, 1 << 60), 256 << 20)
+    """Max bytes that are queued for one session or shared subscription, unless a policy sets `max-length-bytes`"""
+    MQ_MQTT_MAX_USER_BYTES = Variable(integer(1, 1 << 60), 1 << 30)
+    """Max bytes of one user in each replicated session queue, and in the retained messages"""
     MQ_MQTT_MAX_KEEPALIVE = Variable(integer(0, 65_535), 0)
     """Max keep alive in seconds of MQTT 5 clients; 0 accepts any value"""
     MQ_MQTT_TOPIC_ALIAS_MAXIMUM = Variable(integer(0, 65_535), 16)

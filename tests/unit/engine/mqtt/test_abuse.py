@@ -140,7 +140,7 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
     assert deferrals.call_count >= 4
 
 
-def test_a_large_fan_out_to_a_transient_queue_pauses_in_a_memory_alarm(
+def test_a_large_fan_out_continues_only_after_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(copies, "MAX_UNCOMMITTED_BYTES", 2500)
@@ -148,13 +148,13 @@ def test_a_large_fan_out_to_a_transient_queue_pauses_in_a_memory_alarm(
     connect(node, *(f"$share/{number}/a" for number in range(80)))
     link = QueueLink(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
     link.publishes.copier = copies.Copier(link, Mock(vhost="/", home=1), node.metadata)
-    load.is_memory_low = True
     link.publishes.add(sink, 1, route("amq.topic", "a"), messages.to_header(1, {}, {}, 1000, 0), bytes(1000))
-    for load.is_memory_low in (True, False):
+    for is_committing in (False, True):
         for _ in range(20):
             link.flush()
-            link.receive(1, Published(1, link.publishes.serial))
-        assert sink.on_acked.called != load.is_memory_low
+            link.receive(1, Published(1, link.publishes.serial * is_committing))
+        assert sink.on_acked.called == is_committing
+        assert load.bytes < 12_000
     assert load.bytes == 0
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2s
+from sys import intern
 from typing import Any, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp.properties import (
     MAX_TTL_MS,
     BasicProperties,
     decode_properties,
+    decode_selected_headers,
     encode_header,
     parse_expiration,
 )
@@ -25,6 +28,8 @@ from brokers.embedded.engine.core.mqtt.topics import is_valid_text, is_valid_top
 QOS_HEADER: Final = "x-mqtt-publish-qos"
 RETAINED_AT_HEADER: Final = "x-mqtt-retained-at"
 """Present if the message was published with the retain flag. Times are cluster time in Unix milliseconds."""
+OWNER_HEADER: Final = "x-mqtt-owner"
+"""In a retained message: hashes of the publisher's user and client ID, by which its limits apply."""
 EXPIRES_AT_HEADER: Final = "x-mqtt-expires-at"
 PUBLISHER_HEADER: Final = "x-mqtt-publisher"
 """The publisher's client ID, if it has a subscription with the No Local option."""
@@ -85,6 +90,30 @@ def to_header(qos: int, properties: Properties, extra: Table, body_size: int, no
         expiration=expiration,
     )
     return encode_header(converted, body_size)
+
+
+def build_retained_headers(user: str, client_id: str, now_ms: int) -> Table:
+    user_hash, client_hash = (
+        blake2s(name.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
+        for name in (user, client_id)
+    )
+    return {RETAINED_AT_HEADER: now_ms, OWNER_HEADER: f"{user_hash}/{client_hash}"}
+
+
+def read_owner(header: bytes) -> tuple[str, bytes]:
+    """Return the hashes of the user and the client that have published a retained message, or empty ones."""
+    value = decode_selected_headers(header, (OWNER_HEADER,)).get(OWNER_HEADER)
+    user, _, client = value.partition("/") if isinstance(value, str) else ("", "", "")
+    return intern(user), client.encode("utf-8", "surrogateescape")
+
+
+def is_droppable(header: bytes) -> bool:
+    """Return whether a recipient's copy has QoS 0, and is not a retained message for a new subscription."""
+    headers = decode_selected_headers(header, (QOS_HEADER, DELIVERY_HEADER))
+    match headers.get(DELIVERY_HEADER):
+        case [int(options), *_]:
+            return not (options & IS_RETAINED_COPY or min(options & QOS_MASK, get_publish_qos(headers)))
+    return False
 
 
 def _is_user_header(name: str) -> bool:

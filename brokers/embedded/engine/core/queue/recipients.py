@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers, property_offset
-from brokers.embedded.engine.core.mqtt.messages import RETAINED_AT_HEADER
+from brokers.embedded.engine.core.mqtt.messages import RETAINED_AT_HEADER, is_droppable, read_owner
 from brokers.embedded.engine.core.mqtt.topics import SHARED_PREFIX
+from brokers.embedded.engine.core.queue.backlogs import Backlog, UserQuotas
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.settings import UNLIMITED, QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 
 RECIPIENT: Final = "x-mqtt-recipient"
@@ -25,6 +27,10 @@ MAX_STEP_MESSAGES = 1024
 """The number of messages that are indexed or dropped between two checks of the time."""
 MIN_DELAY_MS: Final = 500
 """Only a retained message that took longer to arrive is ordered by its time, because the nodes' clocks differ."""
+MIN_MEMORY_BYTES = 64 << 10
+"""A session in memory may always have this backlog before it loses QoS 0 messages."""
+MIN_EVICTION_BYTES = 4 << 20
+"""The same before it is ended. This allows for a burst, and for a page of retained messages."""
 
 _SHARED: Final = SHARED_PREFIX.encode()
 _RECIPIENT_FIELD: Final = bytes((len(RECIPIENT),)) + RECIPIENT.encode() + b"S"
@@ -77,7 +83,7 @@ class Recipients:
         """The messages below this position have been indexed."""
         self._returned = IntervalSet()
         """Messages below ``cursor`` that are ready again, and have yet to be indexed again."""
-        self.backlogs: dict[bytes, IntervalSet] = {}
+        self.backlogs: dict[bytes, Backlog] = {}
         """The ready messages of each recipient. Those that have left in another way are removed by ``peek``."""
         self.sorted_keys: list[bytes] = []
         """The keys of ``backlogs`` if ``is_last_value`` is set."""
@@ -89,6 +95,20 @@ class Recipients:
         self._grown: dict[bytes, None] = {}
         self._ends: dict[bytes, int] = {}
         """The position below which all messages of a recipient must be dropped."""
+        self.max_length = self.max_bytes = UNLIMITED
+        """The limits of each recipient."""
+        self.memory_room = UNLIMITED
+        """A session loses QoS 0 messages above a quarter of these bytes, and is ended above half of them."""
+        self.quotas = UserQuotas()
+        self.find_user: Callable[[str], str] = lambda recipient: ""
+        self._refused = IntervalSet()
+        """New QoS 0 messages of full backlogs, which have yet to be dropped."""
+        self.evicted: list[bytes] = []
+        """The sessions that the caller must end."""
+
+    @property
+    def max_memory_bytes(self) -> int:
+        return max(MIN_MEMORY_BYTES, self.memory_room // 4)
 
     @property
     def is_behind(self) -> bool:
@@ -136,6 +156,7 @@ class Recipients:
         entry, base, count = self._state.locate(first)
         end = min(end, base + count, first + MAX_STEP_MESSAGES)
         messages, previous, key = self._read(entry), b"", b""
+        is_returned, body_sizes = first < self.cursor, messages.body_sizes(first - base, end - base)
         for position, (route, header) in enumerate(
             messages.routes_and_headers(end - base, first - base), first
         ):
@@ -147,10 +168,16 @@ class Recipients:
             elif header != previous:
                 previous, key = header, read_recipient(header)
             if (backlog := self.backlogs.get(key)) is None:
-                backlog = self.backlogs[key] = IntervalSet()
+                backlog = self.backlogs[key] = Backlog()
                 if self.is_last_value:
                     insort(self.sorted_keys, key)
-            backlog.add(position, position + 1)
+            if self.is_last_value:
+                # Any AMQP client can reach the queue through the default exchange, with any header.
+                backlog.owner = read_owner(header) if route[0] and key else ("", b"")
+            if backlog.is_full and backlog.bytes > self.max_memory_bytes and is_droppable(header):
+                self._refused.add(position, position + 1)
+                continue
+            backlog.add(position, len(header) + body_sizes[position - first], is_returned)
             self._grown[key] = None
             if key in self._consumers:
                 self._active[key] = None
@@ -161,16 +188,19 @@ class Recipients:
         published_at = _read_retained_at(header)
         if not 0 < published_at < stored_at - MIN_DELAY_MS or (latest := self.find_latest(key)) is None:
             return False
-        entry, base, _ = self._state.locate(latest)
-        return _read_retained_at(self._read(entry).message(latest - base)[1]) > published_at
+        return _read_retained_at(self.read_header(latest)) > published_at
+
+    def read_header(self, position: int) -> bytes:
+        entry, base, _ = self._state.locate(position)
+        return self._read(entry).message(position - base)[1]
 
     def peek(self, key: bytes) -> Run | None:
         """Return the first consecutive ready messages of a recipient, or None."""
         backlog, state = self.backlogs.get(key), self._state
         if backlog is None:
             return None
-        while backlog.size:
-            first, end = next(backlog.runs())
+        while backlog.positions.size:
+            first, end = next(backlog.positions.runs())
             low, high = state.settled.next_gap(first, end)
             for positions in self._unready:
                 if low == first:
@@ -180,11 +210,21 @@ class Recipients:
             if low == first:
                 return first, first + 1 if state.dying else high
             # A long expiry or purge has removed the oldest messages of all recipients.
-            backlog.remove(0, max(low, state.settled.next_gap(first, state.next_position)[0]))
+            self._shorten(key, backlog, max(low, state.settled.next_gap(first, state.next_position)[0]))
         del self.backlogs[key]
+        if key not in self._ends:
+            self._grown.pop(key, None)
         if self.is_last_value:
             del self.sorted_keys[bisect_left(self.sorted_keys, key)]
         return None
+
+    def _shorten(self, key: bytes, backlog: Backlog, end: int) -> None:
+        backlog.remove_below(end)
+        if backlog.charged_to is not None:
+            self.quotas.charge(key, backlog, backlog.owner or backlog.charged_to)
+
+    def get_consumers(self, key: bytes) -> list[ConsumerState]:
+        return list(self._consumers.get(key, ()))
 
     def next(self, ceiling: int, can_send_to: Callable[[int], bool]) -> tuple[ConsumerState, int, int] | None:
         """Return a consumer with credit, and the positions [first, end) below ``ceiling`` that it may get next."""
@@ -212,43 +252,81 @@ class Recipients:
 
     def count(self, key: bytes) -> tuple[int, int]:
         """Return a recipient's ready and unacked messages. Expired ones count until the older ones have left."""
-        ready = 0 if self.peek(key) is None else self.backlogs[key].size
+        ready = 0 if self.peek(key) is None else self.backlogs[key].positions.size
         return ready, sum(consumer.unsettled.size for consumer in self._consumers.get(key, []))
 
     def find_latest(self, key: bytes) -> int | None:
         """Return the position of the latest message of a last-value key, or None if it has none."""
         if self.peek(key) is None:
             return None
-        return next(self.backlogs[key].runs(self._ends.get(key, 0)), (None,))[0]
+        return next(self.backlogs[key].positions.runs(self._ends.get(key, 0)), (None,))[0]
 
     def discard(self, key: bytes, end: int) -> None:
         """Have ``take_excess`` return all indexed messages of a recipient below the position ``end``."""
         self._ends[key] = max(end, self._ends.get(key, 0))
         self._grown[key] = None
 
+    def configure(self, settings: QueueSettings) -> None:
+        self.max_length, self.max_bytes = settings.max_recipient_length, settings.max_recipient_bytes
+        self.quotas.set_limits(settings.max_user_length, settings.max_user_bytes)
+        self.recheck()
+
+    def recheck(self) -> None:
+        """Have ``take_excess`` check all recipients, because the limits have changed."""
+        self._grown = dict.fromkeys((*self._grown, *self.backlogs))
+
     @property
     def has_grown(self) -> bool:
-        return bool(self._grown)
+        return bool(self._grown or self._refused)
 
-    def take_excess(self, max_length: int | None) -> Iterator[tuple[Run, bool]]:
-        """Yield the next messages to drop, and whether the reason is ``max_length``."""
-        if max_length is None and not self._ends:
-            self._grown.clear()
+    def take_excess(self) -> Iterator[tuple[Run, bool]]:
+        """Yield the next messages to drop, and whether the reason is a limit. Settle each at once."""
+        refused, self._refused = self._refused, IntervalSet()
+        for refused_run in refused.runs():
+            yield refused_run, True
         for _ in range(MAX_STEP_MESSAGES):
             if not self._grown:
                 return
             key = next(iter(self._grown))
             if (run := self.peek(key)) is not None:
-                first, end = run
-                backlog = self.backlogs[key]
-                is_over_limit = first >= self._ends.get(key, 0)
-                if not is_over_limit:
-                    end = min(end, self._ends[key])
-                else:
-                    end = first if max_length is None else min(end, first + backlog.size - max_length)
+                first, end = run[0], self._find_own_excess(key, *run)
+                if first == end and (largest := self._charge(key)) is not None:
+                    charged_to = self.backlogs[largest].charged_to
+                    # A backlog is charged for its delivered and expired messages until ``peek`` has seen them.
+                    if (run := self.peek(largest)) is None or self.quotas.find_excess(charged_to) != largest:
+                        continue
+                    key, first, end = largest, run[0], run[0] + 1
                 if first < end:
-                    backlog.remove(first, end)
-                    yield (first, end), is_over_limit
+                    self._shorten(key, self.backlogs[key], end)
+                    yield (first, end), first >= self._ends.get(key, 0)
                     continue
-            del self._grown[key]
+            self._grown.pop(key, None)
             self._ends.pop(key, None)
+
+    def _find_own_excess(self, key: bytes, first: int, end: int) -> int:
+        """Return the end of the part of a recipient's first messages [first, end) that must be dropped."""
+        backlog = self.backlogs[key]
+        if first < self._ends.get(key, 0):
+            return min(end, self._ends[key])
+        if backlog.positions.size > self.max_length:
+            return min(end, first + backlog.positions.size - self.max_length)
+        if backlog.bytes > self.max_bytes:
+            return first + 1
+        # One message of any size fits in memory.
+        size, backlog.is_full = backlog.bytes - backlog.oldest_bytes, False
+        if size > self.max_memory_bytes:
+            if is_droppable(self.read_header(first)):
+                return first + 1  # Unlike dropping the newest message, this frees the start of the log.
+            backlog.is_full = True
+            if size > max(MIN_EVICTION_BYTES, self.memory_room // 2):
+                self.evicted.append(key)
+        return first
+
+    def _charge(self, key: bytes) -> bytes | None:
+        """Charge a backlog to its user. Return the recipient that must lose a message for that, or None."""
+        if self.quotas.max_bytes == self.quotas.max_length == UNLIMITED:
+            return None
+        backlog = self.backlogs[key]
+        user = "" if self.is_last_value else self.find_user(key.decode("utf-8", "surrogateescape"))
+        self.quotas.charge(key, backlog, backlog.owner or (user, key))
+        return self.quotas.find_excess(backlog.charged_to)

@@ -120,12 +120,17 @@ class Attachments:
             for node, reply in self.attach_replies
             if (node, getattr(reply, "consumer", 0)) not in conflicting
         ]
-        for (node, number), other in conflicting.items():
-            self._dispatcher.stop(other.key)
-            if not other.unsettled:
-                self._dispatcher.detach(other.key)
-            self._outbox.messages.append((node, m.Attached(self._group, number, True, other.order)))
+        for other in conflicting.values():
+            self.revoke(other)
         return True
+
+    def revoke(self, consumer: ConsumerState) -> None:
+        """Stop delivering to a consumer, and notify its node."""
+        node, number = consumer.key
+        self._dispatcher.stop(consumer.key)
+        if not consumer.unsettled:
+            self._dispatcher.detach(consumer.key)
+        self._outbox.messages.append((node, m.Attached(self._group, number, True, consumer.order)))
 
     def _has_exclusive_conflict(self, exclusive: bool) -> bool:
         consumers = self._dispatcher.consumers

@@ -101,7 +101,7 @@ class Copier:
 
     def __init__(self, link: QueueLink, info: QueueInfo, metadata: Metadata) -> None:
         self._link, self._vhost, self._metadata = link, info.vhost, metadata
-        self._is_transient = info.home is not None
+        self.is_transient = info.home is not None
         self._waiting: deque[_Original] = deque()
         """The messages of which some copies are not in a batch yet."""
         self._waiting_bytes = 0
@@ -211,8 +211,6 @@ class Copier:
                 self._link.schedule_flush()  # Within a flush, this has no effect, but one follows the commit.
                 return
             original = self._waiting[0]
-            if self._must_wait_for_memory(original):
-                return  # ``Queues.allow`` retries.
             self._step_copies += 1
             recipient = original.recipients[original.copied_count]
             header = original.template.fill(original.header, recipient)
@@ -225,15 +223,6 @@ class Copier:
             sink = None if original.sink is None else self
             publishes.add(sink, self._tag, original.route, header, original.body, True)
 
-    def _must_wait_for_memory(self, original: _Original) -> bool:
-        """Return whether to pause a large fan-out, which blocking the publishers does not stop."""
-        return (
-            self._link.publishes.is_memory_low
-            and self._is_transient
-            and not self._link.is_deleted
-            and original.copied_count * (len(original.header) + len(original.body)) >= MAX_UNCOMMITTED_BYTES
-        )
-
     def on_acked(self, first: int, last: int) -> None:
         self._answer(last - first + 1, is_rejected=False)
 
@@ -242,7 +231,7 @@ class Copier:
 
     def missed(self, first: int, last: int) -> None:
         """Handle the copies for a deleted queue. The sessions of a transient one have ended with their node."""
-        self._answer(last - first + 1, is_rejected=not self._is_transient)
+        self._answer(last - first + 1, is_rejected=not self.is_transient)
 
     def _answer(self, count: int, *, is_rejected: bool) -> None:
         """Handle the outcome of the oldest ``count`` copies. A link reports outcomes in order."""

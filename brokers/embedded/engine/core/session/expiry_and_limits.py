@@ -17,11 +17,12 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expiration, property_offset
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
 from brokers.embedded.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
-from brokers.embedded.engine.core.queue.recipients import Recipients
+from brokers.embedded.engine.core.queue.recipients import Recipients, read_recipient
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, QueueSettings
 from brokers.embedded.engine.core.queue.state import (
     DeadLettersPending,
@@ -41,6 +42,12 @@ MAX_PENDING_DEAD_LETTERS: Final = 65_536
 MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS: Final = 1000
 """Minimum time between checks of a stream's max age, even if the clock jumps."""
+MAX_LIMIT_DELAY_MS: Final = 1000
+"""The limits of MQTT sessions wait for pending deliveries, but in a busy queue only for this long."""
+EVICTION_DELAY_MS = 5000
+"""A session queue that has been over its share of the memory for this long ends the sessions that hold it up."""
+EVICTION_DOUBLING_MS: Final = 500
+"""The number of ended sessions doubles at this interval, so that few culprits cost few sessions."""
 NEVER: Final = 1 << 62
 
 
@@ -88,6 +95,14 @@ class ExpiryAndLimits:
         """True once the queue has been unused for its ``x-expires`` period."""
         self.may_exceed_limit = False
         """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
+        self.get_memory_room: Callable[[], int] = lambda: NEVER
+        """Return the bytes, possibly negative, that a transient session queue's virtual host may still use."""
+        self.is_over_share = False
+        """Set by the node while a transient session queue uses too much memory. It must then run the leader."""
+        self.revoked: list[ConsumerState] = []
+        """The consumers of ended sessions, which the leader must notify."""
+        self._evict_at = self._limit_at = NEVER
+        self._eviction_count = 0
         self._state = state
         self._dispatcher = dispatcher
         self._read = read
@@ -133,6 +148,8 @@ class ExpiryAndLimits:
         dispatcher.group_by(settings.group_header, self._read)
         if settings.has_recipients:
             dispatcher.index_recipients(self._read, settings.is_last_value)
+        if dispatcher.recipients is not None:
+            dispatcher.recipients.configure(settings)
         self.unready.set_strict(settings.max_bytes is not None)
 
     def restore_retries(self, now: int) -> None:
@@ -350,17 +367,51 @@ class ExpiryAndLimits:
 
     def _drop_from_recipients(self, recipients: Recipients, done: bool) -> bool:
         """Drop the messages that are over their recipient's limit or obsolete. Return whether work remains."""
-        limit = self.settings.max_recipient_length
-        if not done and limit is not None:
+        if self.settings.max_session_memory is not None:
+            recipients.memory_room = min(self.get_memory_room(), 2 * self.settings.max_session_memory)
+            self._evict_oldest(recipients)
+        self._limit_at = NEVER if done else min(self._limit_at, self._now + MAX_LIMIT_DELAY_MS)
+        if not done and self._now < self._limit_at and self._state.bytes <= recipients.max_memory_bytes:
             return False  # Messages that a consumer is about to get do not count.
-        for run, is_over_limit in recipients.take_excess(limit):
+        for run, is_over_limit in recipients.take_excess():
             dropped = self._dispatcher.settle(None, [run])
             if is_over_limit:
                 self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
             else:
-                self._record_event(MessageEvent.PURGED, None, dropped)
-                self.pending_removals.append((SettleOutcome.PURGE, dropped))
+                self._purge(dropped)
+        while recipients.evicted:
+            self._evict(recipients, recipients.evicted.pop())
         return recipients.has_grown
+
+    def _purge(self, runs: list[Run]) -> None:
+        if runs:
+            self._record_event(MessageEvent.PURGED, None, runs)
+            self.pending_removals.append((SettleOutcome.PURGE, runs))
+
+    def _evict_oldest(self, recipients: Recipients) -> None:
+        """End the session that has the oldest message, if the queue has been over its share for too long."""
+        if not self.is_over_share:
+            self._evict_at, self._eviction_count = NEVER, 0
+        elif self._evict_at == NEVER:
+            self._evict_at = self._now + EVICTION_DELAY_MS
+            recipients.recheck()
+        elif self._now >= self._evict_at and self._state.messages and not recipients.has_grown:
+            oldest, doublings = (
+                self._state.settled.floor,
+                (self._now - self._evict_at) // EVICTION_DOUBLING_MS,
+            )
+            is_leaving = oldest in self._dispatcher.settling or oldest in self._state.dying
+            if self._eviction_count.bit_length() <= doublings and not is_leaving:
+                self._eviction_count += 1
+                self._evict(recipients, read_recipient(recipients.read_header(oldest)))
+                self._purge(self._dispatcher.settle(None, [(oldest, oldest + 1)]))
+
+    def _evict(self, recipients: Recipients, key: bytes) -> None:
+        """Remove all messages of a session. Its consumer gets no more, so that the client sees no gap."""
+        recipients.discard(key, self._state.next_position)
+        for consumer in recipients.get_consumers(key):
+            self._purge(self._dispatcher.settle(consumer.key, list(consumer.unsettled.runs())))
+            self.revoked.append(consumer)
 
     def _apply_stream_retention(self) -> bool:
         """Drop a stream's oldest messages beyond its max size or age. Return whether any were dropped."""

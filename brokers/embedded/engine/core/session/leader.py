@@ -87,6 +87,8 @@ class LeadershipCheck:
 
 MAX_INLINE_RUNS: Final = 16
 """A request with more position ranges than this is queued, and processed over several event loop iterations."""
+OVER_SHARE_EXCESS_BYTES: Final = 1 << 20
+"""A transient session queue that is over its share of the memory is compacted if its log has this excess."""
 
 _TYPES_WITH_RUNS: Final = {m.Settle, m.Attach, m.Held}
 
@@ -487,6 +489,13 @@ class QueueLeader:
         awaits_requeues = limits.awaits_requeues
         has_more, done = (False, False) if awaits_requeues else self._serve_consumers(now)
         has_more |= limits.after_deliveries(done, self._count_possible_consumers)
+        if dispatcher.recipients is not None:
+            while limits.revoked:
+                attachments.revoke(limits.revoked.pop())
+            if (
+                limits.is_over_share
+            ):  # Otherwise only publishes start a compaction, and they are held back now.
+                self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
         if limits.is_queue_expired:
             commands.close(Reason.EXPIRED)
         if requests.gets and not awaits_requeues:

@@ -213,9 +213,11 @@ class LinkPublishes:
 
     def _send_batch(self, leader: int, serial: int, publish: m.Publish) -> bool:
         """Send the next batch if flow control allows it. Return whether it was sent."""
-        if (
-            self._node_backlog.blocked and not self.has_internal_messages
-        ) or not self._node_backlog.try_reserve(publish.size):
+        # Subscribers get their retained messages through the transient session queue even if the disks are full.
+        if (self.copier is None or not self.copier.is_transient) and (
+            (self._node_backlog.blocked and not self.has_internal_messages)
+            or not self._node_backlog.try_reserve(publish.size)
+        ):
             return False
         self.sent_serial = serial
         self.has_internal_messages &= serial < self.serial

@@ -134,7 +134,7 @@ class SessionExpiry:
         properties = packets.decode_properties(will.properties, packets.WILL_PROPERTIES)
         extra: dict[str, object] = {messages.PUBLISHER_HEADER: client_id}
         if will.is_retained:
-            extra[messages.RETAINED_AT_HEADER] = now
+            extra |= messages.build_retained_headers(will.owner, client_id, now)
         header = messages.to_header(will.qos, properties, extra, len(will.payload), now)
         key = swap_separators(will.topic).decode()
         queues: list[QueueInfo] = []

@@ -512,9 +512,15 @@ class Queues:
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(self._can_deliver_to, replica.group)
         leader.dispatcher.is_out_of_time = self._is_slice_over
+        if leader.dispatcher.recipients is not None and info is not None:
+            leader.dispatcher.recipients.find_user = partial(self._find_mqtt_user, info.vhost)
         self._awaiting_resume.add(replica.group)
         self.changed_groups.add(replica.group)
         self.schedule_leader(replica)
+
+    def _find_mqtt_user(self, vhost_name: str, recipient: str) -> str:
+        vhost = self._metadata.state.vhosts.get(vhost_name)
+        return "" if vhost is None else vhost.mqtt.find_user(recipient)
 
     def _deduplication_rules(self, group: int) -> Mapping[str, DeduplicationRule]:
         return self._metadata.state.deduplication_rules(group)

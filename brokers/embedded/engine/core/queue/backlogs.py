@@ -1,0 +1,151 @@
+"""The sizes of the backlogs in a queue with recipients, and their sums for each client and user."""
+
+from __future__ import annotations
+
+from array import array
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
+
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.settings import UNLIMITED
+
+Owner = tuple[str, bytes]
+"""A user and one of its clients. The user is empty if it is unknown, as after a restore."""
+
+
+class Backlog:
+    """The ready messages of one recipient. They leave in order. The size of one is that of its header and body."""
+
+    __slots__ = (
+        "_head",
+        "_returned",
+        "_sizes",
+        "bytes",
+        "charged_to",
+        "is_charged",
+        "is_full",
+        "owner",
+        "positions",
+    )
+
+    def __init__(self) -> None:
+        self.positions = IntervalSet()
+        self.bytes = self._head = 0
+        self._sizes = array("I")
+        """From ``_head`` on, the sizes of the messages that are not in ``_returned``."""
+        self._returned: list[tuple[int, int]] = []
+        """A heap with the position and size of each requeued message. They precede the others."""
+        self.owner: Owner | None = None
+        """The publisher of the latest retained message."""
+        self.charged_to: Owner | None = None
+        self.is_charged = False
+        """False if the backlog has changed since ``UserQuotas.charge``."""
+        self.is_full = False
+        """True if the backlog is too large for memory, and its oldest message may not be dropped."""
+
+    def add(self, position: int, size: int, is_returned: bool) -> None:
+        if self.positions.add(position, position + 1):
+            self.bytes += size
+            self.is_charged = False
+            if is_returned:
+                heappush(self._returned, (position, size))
+            else:
+                self._sizes.append(size)
+
+    def remove_below(self, end: int) -> None:
+        count, self.is_charged = self.positions.size, False
+        self.positions.remove(0, end)
+        if not self.positions.size:  # The usual case for a connected client.
+            self.bytes, self._head = 0, len(self._sizes)
+            self._returned.clear()
+            return
+        count -= self.positions.size
+        while self._returned and self._returned[0][0] < end:
+            self.bytes -= heappop(self._returned)[1]
+            count -= 1
+        self.bytes -= sum(self._sizes[self._head : self._head + count])
+        self._head += count
+        if 2 * self._head > len(self._sizes):
+            del self._sizes[: self._head]
+            self._head = 0
+
+    @property
+    def oldest_bytes(self) -> int:
+        return self._returned[0][1] if self._returned else self._sizes[self._head]
+
+
+@dataclass(slots=True)
+class _Client:
+    count: int = 0
+    size: int = 0
+    backlogs: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    """The charged count and size by recipient, least recently charged first."""
+
+
+@dataclass(slots=True)
+class _User:
+    count: int = 0
+    size: int = 0
+    clients: dict[bytes, _Client] = field(default_factory=dict)
+    largest: list[tuple[float, bytes]] = field(default_factory=list)
+    """A heap of the clients by their negated weight, with outdated entries. Empty until it is needed."""
+
+
+class UserQuotas:
+    """Sums the backlogs of each user, and selects the one to shorten if the user is over its limits."""
+
+    def __init__(self) -> None:
+        self.max_length = self.max_bytes = UNLIMITED
+        self._users: dict[str, _User] = {}
+
+    def set_limits(self, max_length: int, max_bytes: int) -> None:
+        self.max_length, self.max_bytes = max_length, max_bytes
+        for user in self._users.values():
+            user.largest.clear()
+
+    def charge(self, key: bytes, backlog: Backlog, owner: Owner) -> None:
+        """Replace the previous charge for a backlog. An ``owner`` without a user only removes it."""
+        if backlog.is_charged and backlog.charged_to == owner:
+            return  # Charging it again would make it the client's newest.
+        backlog.is_charged = True
+        if backlog.charged_to is not None and backlog.charged_to != owner:
+            self._set(backlog.charged_to, key, 0, 0)
+        backlog.charged_to = owner if owner[0] else None
+        if owner[0]:
+            self._set(owner, key, backlog.positions.size, backlog.bytes)
+
+    def _set(self, owner: Owner, key: bytes, count: int, size: int) -> None:
+        user_name, name = owner
+        user = self._users.get(user_name) or self._users.setdefault(user_name, _User())
+        client = user.clients.get(name) or user.clients.setdefault(name, _Client())
+        previous_count, previous_size = client.backlogs.pop(key, (0, 0))
+        for usage in (user, client):
+            usage.count += count - previous_count
+            usage.size += size - previous_size
+        if count:
+            client.backlogs[key] = count, size
+        elif not client.backlogs:
+            del user.clients[name]
+        if not user.clients:
+            del self._users[user_name]
+        elif user.largest and len(user.largest) <= 2 * len(user.clients):
+            heappush(user.largest, (-self._weigh(client), name))
+        else:
+            user.largest.clear()
+
+    def _weigh(self, usage: _User | _Client) -> float:
+        return max(usage.count / (self.max_length or 0.5), usage.size / (self.max_bytes or 0.5))
+
+    def find_excess(self, owner: Owner | None) -> bytes | None:
+        """Return the recipient that loses a message because a user is over its limits, or None."""
+        user = None if owner is None else self._users.get(owner[0])
+        if user is None or self._weigh(user) <= 1:
+            return None
+        while True:
+            if not user.largest:
+                user.largest = [(-self._weigh(client), name) for name, client in user.clients.items()]
+                heapify(user.largest)
+            weight, name = user.largest[0]
+            if (client := user.clients.get(name)) is not None and self._weigh(client) == -weight:
+                return next(iter(client.backlogs))
+            heappop(user.largest)
