@@ -127,6 +127,25 @@ def test_alarm_holds_a_message_until_it_ends() -> None:
     assert client.published() == [b"1", b"2"]
 
 
+def test_subscriptions_overtake_a_blocked_message_but_transactions_do_not() -> None:
+    client = connected()
+    client.broker.flow.hold("low on memory")
+    subscribe = frame("SUBSCRIBE", destination="/amq/queue/q", id="s", receipt="s")
+    unsubscribe, third = frame("UNSUBSCRIBE", id="s", receipt="u"), send(b"3")
+    assert client.replies(send(b"1"), subscribe, send(b"2"), unsubscribe, third[:9]) == [
+        "RECEIPT s",
+        "RECEIPT u",
+    ]
+    assert (client.published(), client.connection.is_paused) == ([], False)
+    client.broker.flow.release(1)
+    assert client.published() == [b"1", b"2"]
+    client.broker.flow.hold("low on memory")
+    assert client.replies(third[9:], frame("BEGIN", transaction="t", receipt="t")) == []
+    assert client.connection.is_paused
+    client.broker.flow.release(1)
+    assert (client.replies(), client.published()) == (["RECEIPT t"], [b"1", b"2", b"3"])
+
+
 def test_message_waits_for_the_http_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     client = connected()
     retries: list[Callable[[], None]] = []

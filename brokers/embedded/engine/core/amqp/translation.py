@@ -15,7 +15,12 @@ from brokers.embedded.engine.core.amqp.assembly import accept_header
 from brokers.embedded.engine.core.amqp.channel import Channel, ChannelState
 from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.constants import EXTERNAL, ConnectionSettings, ConnectionState
-from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending, precondition_failed
+from brokers.embedded.engine.core.amqp.errors import (
+    AmqpError,
+    AuthorizationPending,
+    precondition_failed,
+    resource_error,
+)
 from brokers.embedded.engine.core.amqp.handlers import handle
 
 if TYPE_CHECKING:
@@ -97,6 +102,13 @@ class TranslatedChannel(Channel):
     def returned(self, route: bytes, header: bytes, body: bytes) -> None:
         self._front_end.on_returned()
 
+    def revoke_consumer(self, consumer: Consumer) -> None:
+        if self.connection.client_id is None:
+            super().revoke_consumer(consumer)
+        else:
+            reason = "the session's backlog uses too much memory; read faster, or use a persistent session"
+            self.fail(resource_error(reason))
+
     def cancelled_by_broker(self, consumer: Consumer) -> None:
         if self.consumers.get(consumer.tag) is consumer:
             self.remove_consumer(consumer)
@@ -126,6 +138,12 @@ class TranslatedConnection(Connection):
         """Set by the driver."""
         self._accounted_bytes = 0
         self._farewell = b""
+        self._awaits_publishing = False
+        """True if the input is stalled by ``may_publish``."""
+        self._is_reading_ahead = False
+        """True while publishes are set aside, so that the acknowledgements and heartbeats behind them are read."""
+        self._set_aside = bytearray()
+        self.set_aside_bytes = 0
         self.front_end = create_front_end(self)
         self.translate_deliveries = self.front_end.on_deliveries
 
@@ -182,9 +200,25 @@ class TranslatedConnection(Connection):
     def may_publish(self) -> bool:
         """Return whether the node accepts publishes now. If it does not, the connection stalls until it does."""
         flow = self.broker.flow
-        if flow.is_blocking or not flow.can_route():
+        if self._is_reading_ahead:
+            self._awaits_publishing = self.is_stalled = True
+        elif flow.is_blocking or not flow.can_route():
             self.block()
-        return not self.is_blocked
+        return not self._awaits_publishing
+
+    def set_aside(self, packet: bytes, size: int) -> bool:
+        """Continue after a packet that ``may_publish`` has stalled, and present it again when publishing resumes.
+
+        ``size`` is the memory that it takes. Return False if the input must wait instead: too much is set aside,
+        or the wait may be only brief flow control.
+        """
+        is_full = self.set_aside_bytes + size > self.settings.max_backlog_bytes
+        if is_full or not (self._awaits_publishing and (self._is_reading_ahead or self.alarm)):
+            return False
+        self._is_reading_ahead, self._awaits_publishing, self.is_stalled = True, False, False
+        self._set_aside += packet
+        self.set_aside_bytes += size
+        return True
 
     def resolve(self, route: bytes, header: bytes, body_size: int) -> Target:
         """Validate and authorize a message, and return its destinations. Raise ``AmqpError``."""
@@ -212,6 +246,51 @@ class TranslatedConnection(Connection):
 
     # The parts of ``Connection`` that are specific to AMQP's frames.
 
+    @property
+    def is_paused(self) -> bool:
+        return self.is_stalled if self._is_reading_ahead else super().is_paused
+
+    @property
+    def has_waiting_input(self) -> bool:
+        return (self.is_running and self.set_aside_bytes > 0) or super().has_waiting_input
+
+    def tick(self, now: float, *, is_reading: bool = True, buffered_bytes: int = 0) -> None:
+        super().tick(now, is_reading=is_reading, buffered_bytes=buffered_bytes)
+        if (self.is_blocked or self.is_throttled) and self.is_running and not self._is_reading_ahead:
+            self._is_reading_ahead = True
+            self._retry_publish()
+
+    def block(self) -> None:
+        self._awaits_publishing = True
+        super().block()
+
+    def unblock(self) -> None:
+        # Unlike in AMQP, the input may be stalled for another reason by now.
+        self.is_blocked = False
+        self.broker.flow.leave(self)
+        self._resume_publishing()
+
+    def restrict(self, *, is_throttled: bool, reason: str) -> None:
+        super().restrict(is_throttled=is_throttled, reason=reason)
+        if self._is_reading_ahead:
+            self._resume_publishing()
+
+    def _resume_publishing(self) -> None:
+        if self.is_blocked or self.is_released or (self._is_reading_ahead and self.is_throttled):
+            return
+        if self._is_receiving:  # The running scan has taken the input.
+            self.broker.slice.defer(self._resume_publishing)
+            return
+        if self._set_aside:
+            self._read_buffer.put_back(bytes(self._set_aside) + self._read_buffer.take(), 1)
+        self._is_reading_ahead, self._set_aside, self.set_aside_bytes = False, bytearray(), 0
+        self._retry_publish()
+
+    def _retry_publish(self) -> None:
+        if self._awaits_publishing:
+            self._awaits_publishing = self.is_stalled = False
+        self.resume_input()
+
     def receive(self, data: bytes, now: float) -> None:
         super().receive(data, now)
         self._account_input()
@@ -223,7 +302,7 @@ class TranslatedConnection(Connection):
 
     def _account_input(self) -> None:
         """Count a partly received packet toward the node's limit. Unlike an AMQP frame, it has a whole body."""
-        size = 0 if self.is_released else self._read_buffer.size
+        size = 0 if self.is_released else self._read_buffer.size + self.set_aside_bytes
         if size != self._accounted_bytes:
             delta_bytes, self._accounted_bytes = size - self._accounted_bytes, size
             try:
@@ -268,6 +347,7 @@ class TranslatedConnection(Connection):
     def _release(self) -> None:
         if not self.is_released:
             super()._release()
+            self._set_aside.clear()
             self._account_input()
             self.front_end.on_released()
 

@@ -62,6 +62,8 @@ MAX_RECEIPT_LENGTH: Final = 1024
 MAX_DECLARED_QUEUES: Final = 1000
 """The number of ``/queue`` destinations that a connection remembers, to avoid declaring them again."""
 
+_UNORDERED_COMMANDS: Final = ("ACK", "NACK", "SUBSCRIBE", "UNSUBSCRIBE")
+"""Outside of a transaction, these may overtake a SEND that an alarm blocks."""
 _ID_TAG, _DESTINATION_TAG = "T_", "Q_"
 """RabbitMQ's prefixes for the consumer tags of subscriptions with and without an ``id``."""
 _TEMP_QUEUE: Final = f"{Prefix.TEMP_QUEUE}/"
@@ -112,6 +114,12 @@ class StompFrontEnd:
         self._parser = Parser(min(settings.max_body_bytes, MAX_UNAUTHENTICATED_BODY_BYTES))
         self._steps: Steps | None = None
         """The running handler."""
+        self._frame: Frame | None = None
+        """The frame of the running handler."""
+        self._set_aside: list[tuple[Frame, int]] = []
+        """The blocked SEND frames with their sizes. The connection has set one byte aside for each."""
+        self._resumed: list[tuple[Frame, int]] = []
+        """Those whose bytes are in the input again, in reverse order."""
         self._version = self._session = self._login = self._vhost = ""
         self._send_interval_s = self._receive_interval_s = 0.0
         self._confirms = OrderedConfirms()
@@ -128,17 +136,41 @@ class StompFrontEnd:
     # Called by the connection.
 
     def handle_input(self, buf: bytes, start: int) -> int:
-        frame = self._parser.complete
-        if frame is None:
-            size = self._parser.feed(buf, start)
-        else:
-            self._steps = self._steps or self._handle(frame)
-            size = 0
-            if next(self._steps, True):
-                self._steps, size = None, 1
-                self._parser.reset()
+        connection, parser = self._connection, self._parser
+        if self._steps is None:
+            if self._set_aside and not connection.set_aside_bytes:
+                self._resumed += reversed(self._set_aside)
+                self._set_aside.clear()
+            frame, size = self._resumed[-1] if self._resumed else (parser.complete, parser.size)
+            if frame is None:
+                size = parser.feed(buf, start)
+                self._account_memory()
+                return size
+            is_plain = "transaction" not in frame.headers
+            is_send = is_plain and frame.command == "SEND" and bool(self._session)
+            is_ordered = is_send or (
+                self._set_aside and not (is_plain and frame.command in _UNORDERED_COMMANDS)
+            )
+            if is_ordered and not connection.may_publish():
+                overhead = ITEM_OVERHEAD_BYTES + 100 * len(frame.headers)
+                if not (is_send and connection.set_aside(b"\0", size + overhead)):
+                    return 0
+                self._set_aside.append((frame, size))
+                return self._finish_frame(frame)
+            self._frame, self._steps = frame, self._handle(frame)
+        if next(self._steps, True):
+            return self._finish_frame(self._frame)
         self._account_memory()
-        return size
+        return 0
+
+    def _finish_frame(self, frame: Frame | None) -> int:
+        self._frame = self._steps = None
+        if frame is self._parser.complete:
+            self._parser.reset()
+        elif self._resumed:
+            self._resumed.pop()
+        self._account_memory()
+        return 1
 
     def check_heartbeat(self, now: float) -> None:
         connection = self._connection
@@ -193,11 +225,12 @@ class StompFrontEnd:
                 detail = f"Access refused for user '{self._login}'"
             elif error.code == Reply.NOT_ALLOWED and "limit" not in detail:
                 detail = f"Virtual host '{self._vhost}' access denied"
-        frame = self._parser.complete if self._steps else None
+        frame = self._frame
         self._write_error(message, detail, _receipt_headers(frame.headers.get("receipt") if frame else None))
 
     def on_released(self) -> None:
-        self._steps = None
+        self._frame = self._steps = None
+        self._set_aside, self._resumed = [], []
         self._parser.reset()
         self._confirms.clear()
         self._transactions.clear()
