@@ -31,7 +31,11 @@ from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.pacing import Pacer, Turnstile
 from brokers.patterns.wildcards import search_matcher
 
-MAX_IN_FLIGHT_BYTES: Final = 1 << 20
+MAX_COPIED_BYTES = 1 << 20
+MAX_SCANNED_TOPICS = 8192
+"""A page of retained messages for a subscriber ends at either limit."""
+MAX_LINK_BACKLOG_BYTES: Final = 8 << 20
+"""It also ends if this node has this much uncommitted for the session's queue, as when many clients subscribe."""
 AWAIT_RETAINED_TIMEOUT_S = 2.0
 """An alarm can hold messages back for a long time, and must not keep clients from subscribing."""
 MAX_PAGE_BYTES: Final = 1 << 20
@@ -174,7 +178,12 @@ class MqttApi(ManagementApi):
         index, size = await self._await_index(queue), 0
         rows: list[Message] = []
         after = b"".join(index.sorted_keys[: command.first][-1:])
-        async for position, route, header, body in self._read_retained(queue, index, topic_filter, after):
+        async for _, message in self._scan_retained(
+            queue, index, topic_filter, after, Pacer(self._turnstile)
+        ):
+            if message is None:
+                continue
+            position, route, header, body = message
             if len(rows) >= min(command.count, MAX_PAGE_SIZE) or size > MAX_PAGE_BYTES:
                 first = bisect_left(index.sorted_keys, route[route[0] + 2 :])
                 return {"messages": rows, "next": first, "total": len(index.sorted_keys)}
@@ -203,40 +212,53 @@ class MqttApi(ManagementApi):
             await asyncio.sleep(POLL_INTERVAL_S / 4)
             check_leader(queue.replica, queue.leader)
 
-    async def do_copy_retained(self, command: api.CopyRetained, queue: LeaderQueue) -> int:
-        index, publisher, count = await self._await_index(queue), ConfirmedPublisher(self._queues), 0
-        size, backlog = 0, self._queues.publish_backlog
+    async def do_copy_retained(self, command: api.CopyRetained, queue: LeaderQueue) -> api.CopiedPage:
+        index, pacer = await self._await_index(queue), Pacer(self._turnstile)
+        target = queue_of(
+            self._state, api.QueueCommand(vhost=command.vhost, name=command.subscriptions[0].queue)
+        )
+        publisher = ConfirmedPublisher(self._queues)
+        link, size, scanned_count = self._queues.link(target).publishes, 0, 0
+        finished, after = 0, bytes.fromhex(command.after)
+        cursors: list[tuple[int, bytes]] = []  # Before each copy, and at the end.
         for subscription in command.subscriptions:
             recipient = build_recipient([subscription], messages.IS_RETAINED_COPY)
-            async for _, route, header, body in self._read_retained(queue, index, subscription.topic_filter):
-                target = queue_of(self._state, api.QueueCommand(vhost=command.vhost, name=subscription.queue))
-                header = HeaderTemplate(header).fill(header, recipient)
-                publisher.publish(count, (target,), route, header, bytes(body), is_copy=True)
-                count += 1
-                size += len(header) + len(body)
-                while publisher.in_flight_bytes > MAX_IN_FLIGHT_BYTES:
-                    await publisher.wait()
-                if size <= MAX_IN_FLIGHT_BYTES:
-                    continue
-                # Waiting would not help, because the client gets none of the copies before its SUBACK.
-                if target.home is not None and backlog.is_memory_low:
-                    raise conflict(
-                        "the cluster is low on memory; use a persistent session or a narrower filter"
-                    )
-                if not self._state.vhost(command.vhost).mqtt.has_recipient(subscription.session_id):
-                    raise conflict("the session has ended")
+            async for key, message in self._scan_retained(
+                queue, index, subscription.topic_filter, after, pacer
+            ):
+                is_congested = message is not None and link.backlog_bytes > MAX_LINK_BACKLOG_BYTES
+                if size >= MAX_COPIED_BYTES or scanned_count >= MAX_SCANNED_TOPICS or is_congested:
+                    break
+                if message is not None:
+                    _, route, header, body = message
+                    header = HeaderTemplate(header).fill(header, recipient)
+                    publisher.publish(len(cursors), (target,), route, header, bytes(body), is_copy=True)
+                    cursors.append((finished, after))
+                    size += len(header) + len(body)
+                after, scanned_count = key, scanned_count + 1
+            else:
+                finished, after = finished + 1, b""
+                continue
+            break
+        cursors.append((finished, after))
         await publisher.drain()
-        if publisher.rejected:
-            raise conflict("the session's queue is full or was deleted")
-        return count
+        finished, after = cursors[publisher.first_unconfirmed(-1)]  # A full queue may have rejected some.
+        return {"count": publisher.confirmed, "finished": finished, "after": after.hex()}
 
-    async def _await_index(self, queue: LeaderQueue) -> Recipients:
-        """Return the index of the retained messages once it has all that the leader has accepted until now."""
+    async def do_mqtt_backlog_size(
+        self, command: api.MeasureMqttBacklog, queue: LeaderQueue
+    ) -> tuple[int, int]:
+        index, key = await self._await_index(queue, is_last_value=False), encode_recipient(command.session)
+        return index.count(key)[0], index.backlogs[key].bytes if key in index.backlogs else 0
+
+    async def _await_index(self, queue: LeaderQueue, *, is_last_value: bool = True) -> Recipients:
+        """Return the index of a queue's messages once it has all that the leader has accepted until now."""
         leader = queue.leader
         index = leader.dispatcher.recipients
-        if index is None or not index.is_last_value or leader.is_read_only:
-            raise conflict(f"queue {queue.info.name!r} serves no retained messages on this site")
-        end = leader.state.next_position + leader.publishes.uncommitted_count
+        if index is None or index.is_last_value != is_last_value or leader.is_read_only:
+            subject = "retained messages" if is_last_value else "MQTT sessions"
+            raise conflict(f"queue {queue.info.name!r} serves no {subject} on this site")
+        end = leader.state.next_position + leader.publishes.uncommitted_count * is_last_value
         while not self._queues.confirm_leadership(queue.replica) or (
             index.cursor < end and (index.is_behind or leader.publishes.uncommitted_count)
         ):
@@ -244,20 +266,23 @@ class MqttApi(ManagementApi):
             check_leader(queue.replica, leader)
         return index
 
-    async def _read_retained(
-        self, queue: LeaderQueue, index: Recipients, topic_filter: str, after: bytes = b""
-    ) -> AsyncIterator[RetainedMessage]:
-        """Yield the unexpired messages that match a valid filter, or "" for all, by routing key after ``after``."""
+    async def _scan_retained(
+        self, queue: LeaderQueue, index: Recipients, topic_filter: str, after: bytes, pacer: Pacer
+    ) -> AsyncIterator[tuple[bytes, RetainedMessage | None]]:
+        """Yield each examined routing key after ``after``, with its message if that is unexpired and matches.
+
+        The filter must be valid, or "" for all messages.
+        """
         literal = topic_filter.partition("+")[0].partition("#")[0]
         is_exact = literal == topic_filter != ""
         # "a/#" also matches "a".
         prefix = topics.swap_separators((literal if is_exact else literal.removesuffix("/")).encode())
-        pacer, start = Pacer(self._turnstile), max(prefix, after + b"\0" if after else b"")
+        start = max(prefix, after + b"\0" if after else b"")
         while (slot := bisect_left(index.sorted_keys, start)) < len(index.sorted_keys):
             key = index.sorted_keys[slot]
             if not key.startswith(prefix) or (is_exact and key != prefix):
                 return
-            start = key + b"\0"
+            start, message = key + b"\0", None
             topic = topics.swap_separators(key).decode("utf-8", "surrogateescape")
             is_match = not topic_filter or topics.matches(topic_filter, topic)
             if is_match and (position := index.find_latest(key)) is not None:
@@ -268,7 +293,8 @@ class MqttApi(ManagementApi):
                     index.discard(key, position + 1)
                     self._queues.schedule_leader(queue.replica)
                 elif body:
-                    yield position, route, header, body
+                    message = position, route, header, body
+            yield key, message
             await pacer.pace()
             check_leader(queue.replica, queue.leader)
 

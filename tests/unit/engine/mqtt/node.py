@@ -64,10 +64,8 @@ class Node:
     def await_wills(self, vhost: str, client_id: str, done: CompletionCallback) -> None:
         done(None)
 
-    def copy_retained(
-        self, vhost: str, subscriptions: object, done: Callable[[int | AmqpError], None]
-    ) -> None:
-        done(1)
+    def copy_retained(self, client: MqttFrontEnd, subscriptions: object, done: CompletionCallback) -> None:
+        done(None)
 
     def connect(self) -> TranslatedConnection:
         connection = TranslatedConnection(

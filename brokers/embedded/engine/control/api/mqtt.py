@@ -24,11 +24,28 @@ class AwaitRetained(VhostCommand[None]):
     """Wait briefly until the retained messages that the node has routed are committed. Only nodes call this."""
 
 
+class CopiedPage(TypedDict):
+    count: int
+    finished: int
+    """The number of subscriptions whose messages are all enqueued."""
+    after: str
+    """The value of ``after`` for the next subscription."""
+
+
 @declare("copy_retained", "idempotent", "queue leader", event=None)
-class CopyRetained(QueueCommand[int]):
-    """Enqueue the retained messages that match new subscriptions, and return their number. Only nodes call this."""
+class CopyRetained(QueueCommand[CopiedPage]):
+    """Enqueue a page of the retained messages that match one session's subscriptions. Only nodes call this."""
 
     subscriptions: Sequence[Subscription]
+    after: str = ""
+    """The last routing key that was examined for the first subscription, in hexadecimal."""
+
+
+@declare("mqtt_backlog_size", "read", "queue leader")
+class MeasureMqttBacklog(QueueCommand[tuple[int, int]]):
+    """Return the number and the bytes of a session's ready messages. Only nodes call this."""
+
+    session: str
 
 
 @declare("list_mqtt_sessions", "read", timeout_s=LISTING_TIMEOUT_S)

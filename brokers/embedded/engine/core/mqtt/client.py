@@ -37,6 +37,8 @@ MAX_PENDING_REPLIES = 32_768
 MAX_SHARED_QOS: Final = 1
 """A message that a member leaves unacknowledged goes to another member, which QoS 2 forbids (section 4.8.2)."""
 
+_ORDERED_TYPES: Final = (packets.PUBREL >> 4, packets.DISCONNECT >> 4)
+"""The packets that must not overtake a blocked PUBLISH."""
 _REASONS: Final = {
     Reply.CONNECTION_FORCED.value: Reason.ADMINISTRATIVE_ACTION,
     Reply.ACCESS_REFUSED.value: Reason.NOT_AUTHORIZED,
@@ -73,6 +75,8 @@ class MqttFrontEnd:
         self.session_id = ""
         """Empty until the connection is accepted."""
         self.is_persistent = False
+        self.may_have_backlog = False
+        """False until the session may have retained messages that the client has not received."""
         self.has_no_local = False
         self._connection_id = ""
         """Set once this connection may be in the session's record."""
@@ -85,7 +89,7 @@ class MqttFrontEnd:
         self._is_saving = False
         self._on_replied: CompletionCallback | None = None
         self._pending: PendingSubscribe | None = None
-        self._on_retained_confirmed: CompletionCallback | None = None
+        self._answered_at = connection.now
         connection.protocol = "MQTT"
 
     @property
@@ -97,7 +101,7 @@ class MqttFrontEnd:
         return self.connection.protocol.endswith(" 3.1")
 
     @property
-    def _scope(self) -> tuple[str, str, str]:
+    def scope(self) -> tuple[str, str, str]:
         return self.connection.vhost, self.client_id, self._connection_id
 
     # Packets
@@ -124,11 +128,20 @@ class MqttFrontEnd:
         if end > len(buf):
             return start - end
         reader = Reader(buf, position, end)
-        if not is_publish:
+        if is_publish:
+            if self.publishes.on_publish(first_byte, reader):
+                return end - start
+        elif (
+            not (self.connection.set_aside_bytes and first_byte >> 4 in _ORDERED_TYPES)
+            or self.connection.may_publish()
+        ):
             self._on_control_packet(first_byte, reader)
-        elif not self.publishes.on_publish(first_byte, reader):
-            return 0
-        return end - start
+            return end - start
+        # After DISCONNECT, the client no longer keeps the connection alive.
+        may_wait = (
+            first_byte != packets.DISCONNECT and end - start <= self.connection.settings.max_backlog_bytes
+        )
+        return end - start if may_wait and self.connection.set_aside(buf[start:end], end - start) else 0
 
     def _resume_after_replies(self) -> None:
         if self._on_replied is not None:
@@ -278,18 +291,24 @@ class MqttFrontEnd:
             if refusal is not None:
                 refused[subscription.topic_filter] = None
         if refused:
-            yield partial(service.submit, changes.Subscribe(*self._scope, (), list(refused)))
+            yield partial(service.submit, changes.Subscribe(*self.scope, (), list(refused)))
 
         self.session_id, self.is_persistent = session.id, state.is_persistent(session.id)
+        self.may_have_backlog = session.id != new_id
         self.publishes = Publishes(self, session, is_resumed=session.id != new_id)
         self.deliveries = Deliveries(self, session, request.properties)
         self._accept(
             request, is_present=session.id != new_id, expiry_s=None if expiry_s == requested_s else expiry_s
         )
         self.deliveries.resend_releases()
-        if self.is_persistent and session.id != new_id and self._own_queue in self.vhost.queues:
-            yield from self._consume(session.id, self._own_queue)  # Messages can outlast their subscription.
-        yield from self._attach(item for item in subscriptions.values() if item.topic_filter not in refused)
+        if self.is_persistent and session.id != new_id and self.own_queue in self.vhost.queues:
+            yield from self._consume(session.id, self.own_queue)  # Messages can outlast their subscription.
+        allowed = [item for item in subscriptions.values() if item.topic_filter not in refused]
+        self.deliveries.is_copying_retained = bool(session.retained_filters)
+        yield from self._attach(allowed)
+        if unfinished := set(session.retained_filters):
+            allowed = [item for item in allowed if item.checksum in unfinished]
+            service.copy_retained(self, allowed, lambda error: None)
 
     def _accept_will(self, message: packets.WillMessage, connection_id: str) -> Generator[Any, Any, Will]:
         connection, exchange = self.connection, self.service.settings.exchange
@@ -312,6 +331,7 @@ class MqttFrontEnd:
             message.is_retained,
             message.encoded_properties,
             message.properties.get(Property.WILL_DELAY, 0),
+            connection.user,
         )
 
     def _claim_session(self, proposal: Session, is_clean_start: bool) -> Generator[Any, Any, Session]:
@@ -375,7 +395,7 @@ class MqttFrontEnd:
             )
         if expiry_s:
             expiry_s = min(expiry_s, self.service.settings.max_session_expiry_s)
-        self._disconnect = changes.Disconnect(*self._scope, reason != Reason.SUCCESS, expiry_s)
+        self._disconnect = changes.Disconnect(*self.scope, reason != Reason.SUCCESS, expiry_s)
         self.connection.end(f"closed by client: reason code {reason:#04x}")
 
     def on_released(self) -> None:
@@ -386,7 +406,7 @@ class MqttFrontEnd:
             if self.service.on_superseded.get(key, ("",))[0] == self._connection_id:
                 del self.service.on_superseded[key]
             # A refusal only means that the session no longer belongs to this connection.
-            change = self._disconnect or changes.Disconnect(*self._scope, bool(self.session_id))
+            change = self._disconnect or changes.Disconnect(*self.scope, bool(self.session_id))
             self.service.submit(change, lambda refusal: None)
 
     def on_error(self, error: AmqpError) -> None:
@@ -411,6 +431,12 @@ class MqttFrontEnd:
             self.connection.write(encode_packet(packets.CONNACK, bytes((0, _V3_RETURN_CODES[reason]))))
 
     def check_heartbeat(self, now: float) -> None:
+        connection = self.connection
+        if not ((connection.is_blocked or connection.is_throttled) and connection.is_paused):
+            self._answered_at = now
+        elif now - self._answered_at >= connection.heartbeat / 2:
+            self._answered_at = now  # The client's PINGREQ waits behind publishes that are not read.
+            connection.write(encode_packet(packets.PINGRESP, b""))
         if now - self.connection.last_received_at >= 1.5 * self.connection.heartbeat:
             explanation = f"no packet within 1.5 times the keep alive of {self.connection.heartbeat} s"
             self.connection.fail(MqttError(Reason.KEEP_ALIVE_TIMEOUT, explanation))
@@ -451,7 +477,7 @@ class MqttFrontEnd:
             self._save_now()
 
         self.service.submit(
-            changes.SaveExchanges(*self._scope, exchanges), partial(self.connection.call_isolated, on_saved)
+            changes.SaveExchanges(*self.scope, exchanges), partial(self.connection.call_isolated, on_saved)
         )
 
     # Messages
@@ -473,9 +499,6 @@ class MqttFrontEnd:
     def on_confirms(self, first: int, last: int, is_acked: bool) -> None:
         self.publishes.on_confirms(first, last, is_acked)
         self._resume_after_replies()
-        if self._on_retained_confirmed is not None and not self.publishes.pending_retained:
-            done, self._on_retained_confirmed = self._on_retained_confirmed, None
-            done(None)
 
     def on_returned(self) -> None:
         self.publishes.on_returned()
@@ -486,7 +509,7 @@ class MqttFrontEnd:
     # Subscriptions
 
     @property
-    def _own_queue(self) -> str:
+    def own_queue(self) -> str:
         return (
             topics.get_replicated_queue(self.client_id)
             if self.is_persistent
@@ -551,7 +574,7 @@ class MqttFrontEnd:
             for queue in dict.fromkeys(subscription.queue for subscription in added):
                 yield partial(service.declare_queue, vhost, queue)
             if added:
-                yield partial(service.submit, changes.Subscribe(*self._scope, added))
+                yield partial(service.submit, changes.Subscribe(*self.scope, added))
         except AmqpError as error:
             if error.code != Reply.PRECONDITION_FAILED:
                 raise
@@ -567,10 +590,8 @@ class MqttFrontEnd:
             ) is not None:
                 raise refusal
         yield from self._attach(added)
-        if with_retained and self.publishes.pending_retained:
-            yield partial(setattr, self, "_on_retained_confirmed")
         if with_retained:
-            self.deliveries.expected_retained += yield partial(service.copy_retained, vhost, with_retained)
+            yield partial(service.copy_retained, self, with_retained)
         self._write_reasons(
             packets.SUBACK, packet_id, reasons if self.is_v5 else [min(0x80, code) for code in reasons]
         )
@@ -578,7 +599,7 @@ class MqttFrontEnd:
         self.deliveries.send_waiting()
 
     def _create_subscription(self, topic_filter: str, options: int, identifier: int) -> Subscription:
-        qos, queue = options & messages.QOS_MASK, self._own_queue
+        qos, queue = options & messages.QOS_MASK, self.own_queue
         if topics.is_shared(topic_filter):
             qos, queue = min(qos, MAX_SHARED_QOS), topics.get_replicated_queue(topic_filter)
         options = qos | options & (messages.NO_LOCAL | messages.RETAIN_AS_PUBLISHED)
@@ -611,7 +632,7 @@ class MqttFrontEnd:
             reader.read_properties(())
         filters = [topic_filter for topic_filter, _ in self._read_filters(reader, has_options=False)]
         known = self.vhost.mqtt.get_subscriptions(self.session_id)
-        yield partial(self.service.submit, changes.Subscribe(*self._scope, (), filters))
+        yield partial(self.service.submit, changes.Subscribe(*self.scope, (), filters))
         for topic_filter in filters:
             if topics.is_shared(topic_filter) and topic_filter in self.connection.channel.consumers:
                 yield partial(self.connection.call, m.BasicCancel(topic_filter))

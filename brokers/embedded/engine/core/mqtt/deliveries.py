@@ -61,6 +61,7 @@ class Deliveries:
         "_shared_id",
         "_waiting",
         "expected_retained",
+        "is_copying_retained",
         "is_held",
         "receive_maximum",
         "releases",
@@ -90,7 +91,9 @@ class Deliveries:
         self._shared_id = self._next_position = 0
         self.is_held = False
         """True during a SUBSCRIBE, whose messages must follow SUBACK."""
+        self.is_copying_retained = False
         self.expected_retained = 0
+        """The retained copies that are queued. It is negative if some have arrived before their page's count."""
         self._newer_retained: dict[bytes, int] = {}
         """The publish times of the messages with the retain flag that may have overtaken retained copies."""
         self._header = b""
@@ -180,14 +183,16 @@ class Deliveries:
         """Return whether a retained copy would replace a newer value that the client has already received."""
         newer = self._newer_retained
         if not properties.options & messages.IS_RETAINED_COPY:
-            if self.expected_retained > 0 and len(newer) < MAX_NEWER_RETAINED:
+            if self.is_copying_retained or self.expected_retained > 0:
+                newer.pop(topic, None)
                 newer[topic] = properties.retained_at
+                if len(newer) > MAX_NEWER_RETAINED:
+                    del newer[next(iter(newer))]
+            else:
+                newer.clear()
             return False
-        is_outdated = newer.get(topic, 0) > properties.retained_at
-        self.expected_retained = max(0, self.expected_retained - 1)
-        if not self.expected_retained:
-            newer.clear()
-        return is_outdated
+        self.expected_retained -= 1
+        return newer.get(topic, 0) > properties.retained_at
 
     def _write(
         self,

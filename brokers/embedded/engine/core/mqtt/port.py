@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
-    from brokers.embedded.engine.core.amqp.errors import AmqpError
     from brokers.embedded.engine.core.client import CompletionCallback
     from brokers.embedded.engine.core.metadata.changes.mqtt import SessionChange
     from brokers.embedded.engine.core.metadata.mqtt import Subscription
     from brokers.embedded.engine.core.metadata.state_machine import Metadata
+    from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
     from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
     from brokers.embedded.engine.core.routing.topic import TopicTrie
 
@@ -56,6 +56,6 @@ class SessionService(Protocol):
         """Call ``done(None)`` when the client's due wills are published, or after a short timeout."""
 
     def copy_retained(
-        self, vhost: str, subscriptions: Sequence[Subscription], done: Callable[[int | AmqpError], None]
+        self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
     ) -> None:
-        """Enqueue the retained messages that match new subscriptions, and pass their number to ``done``."""
+        """Start to enqueue the retained messages that match new subscriptions. Call ``done`` when SUBACK is due."""

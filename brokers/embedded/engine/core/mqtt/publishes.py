@@ -87,7 +87,6 @@ class Publishes:
         "_salt",
         "_tag",
         "_topic",
-        "pending_retained",
         "receipts",
     )
 
@@ -108,8 +107,6 @@ class Publishes:
             sorted({*exchanges.open_generations, generation, generation + 1}) if is_resumed else []
         )
         self._open_generations = tuple(open_generations[-MAX_OPEN_GENERATIONS:])
-        self.pending_retained = 0
-        """The number of retained messages that are not confirmed yet."""
         self.receipts: list[_Receipt] = []
         """Not a deque, which takes 700 bytes even if it is empty."""
         self._by_tag: dict[int, _Receipt] = {}
@@ -159,7 +156,6 @@ class Publishes:
         if qos == 2:
             self._generations[receipt.packet_id] = self._get_generations(receipt.packet_id)
             self._is_stored[receipt.packet_id] = False
-        self.pending_retained += is_retained
         self._tag += 1
         self._by_tag[self._tag] = receipt
         self.receipts.append(receipt)
@@ -187,7 +183,9 @@ class Publishes:
         if key != self._header_key:
             properties: Properties = packets.decode_properties(encoded, packets.PUBLISH_PROPERTIES)
             now_ms = client.service.now()
-            extra: Table = {messages.RETAINED_AT_HEADER: now_ms} if is_retained else {}
+            extra: Table = {}
+            if is_retained:
+                extra = messages.build_retained_headers(client.connection.user, client.client_id, now_ms)
             if client.has_no_local:
                 extra[messages.PUBLISHER_HEADER] = client.client_id
             self._header = messages.to_header(qos, properties, extra, body_size, now_ms)
@@ -253,7 +251,6 @@ class Publishes:
     def on_confirms(self, first: int, last: int, is_acked: bool) -> None:
         for tag in range(first, last + 1):
             receipt = self._by_tag.pop(tag)
-            self.pending_retained -= receipt.is_retained
             if not is_acked:
                 receipt.reason = Reason.QUOTA_EXCEEDED
             else:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import NO_QUORUM, ControlError
-from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.methods import QueueDeclare
 from brokers.embedded.engine.core.client import CompletionCallback
 from brokers.embedded.engine.core.metadata.changes.mqtt import (
     Connect,
     SaveExchanges,
+    SaveRetainedFilters,
     SessionChange,
     Subscribe,
     build_command,
@@ -26,17 +23,19 @@ from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
-from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, get_transient_queue
+from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
 from brokers.embedded.engine.node.mqtt.orphans import Orphans
+from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
     from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
+    from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
     from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
     from brokers.embedded.engine.node.layers import ClusterLayer
     from brokers.embedded.engine.node.listeners.broker import NodeBroker
@@ -47,9 +46,6 @@ MAX_COMMAND_WEIGHT = 256
 BYTES_PER_WEIGHT: Final = 4096
 WILL_WAIT_S: Final = 2.0
 """Maximum wait for a client's previous will, so that an unavailable queue does not block its login."""
-LEADER_WAIT_S: Final = 5.0
-"""Maximum time that a SUBSCRIBE waits for ``mqtt-retained`` to elect a leader."""
-LEADER_POLL_INTERVAL_S: Final = 0.1
 
 
 def weigh(change: SessionChange) -> int:
@@ -57,6 +53,8 @@ def weigh(change: SessionChange) -> int:
     if isinstance(change, Subscribe):
         removed = change.removed_filters
         return 1 + len(change.added) + len(removed) + sum(map(len, removed)) // BYTES_PER_WEIGHT
+    if isinstance(change, SaveRetainedFilters):
+        return 1 + 8 * len(change.checksums) // BYTES_PER_WEIGHT
     if isinstance(change, Connect):
         return 1 + change.session.size // BYTES_PER_WEIGHT
     return 1 + (change.exchanges.size // BYTES_PER_WEIGHT if isinstance(change, SaveExchanges) else 0)
@@ -84,15 +82,13 @@ class MqttSessions:
         self.transient_queue = get_transient_queue(cluster.local.me.name)
         self.on_superseded: dict[tuple[str, str], tuple[str, Callable[[], None]]] = {}
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
-        self._scheduler, self._clock, self._calls = cluster.scheduler, cluster.clock, cluster.calls
+        self._scheduler, self._clock = cluster.scheduler, cluster.clock
         self._broker = broker
         self._changes: deque[tuple[SessionChange, CompletionCallback]] = deque()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
-        self._retained_barriers: dict[str, asyncio.Task[None]] = {}
-        """By virtual host. Subscriptions share a barrier until it starts."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._retained = RetainedCopies(cluster)
         self._expiry = SessionExpiry(
             cluster, queues, lost_nodes, self.submit, self.settings.max_session_expiry_s
         )
@@ -185,39 +181,6 @@ class MqttSessions:
                 self._broker.slice.run(partial(done, None))
 
     def copy_retained(
-        self, vhost: str, subscriptions: Sequence[Subscription], done: Callable[[int | AmqpError], None]
+        self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
     ) -> None:
-        if RETAINED_QUEUE not in self.metadata.state.vhost(vhost).queues:
-            done(0)
-            return
-        command = api.CopyRetained(vhost=vhost, name=RETAINED_QUEUE, subscriptions=subscriptions)
-        if (barrier := self._retained_barriers.get(vhost)) is None:
-            barrier = self._scheduler.loop.create_task(self._await_retained(vhost))
-            self._retained_barriers[vhost] = barrier
-
-        async def call() -> None:
-            deadline = self._scheduler.now() + LEADER_WAIT_S
-            while True:
-                try:
-                    await barrier
-                    count = command.parse_result(await self._calls.call(command.method, command.to_params()))
-                except ControlError as error:
-                    if error.code == NO_QUORUM and self._scheduler.now() < deadline:
-                        await asyncio.sleep(LEADER_POLL_INTERVAL_S)
-                        continue
-                    done(errors.internal_error(f"cannot read the retained messages: {error.text}"))
-                else:
-                    done(count)
-                return
-
-        task = self._scheduler.loop.create_task(call())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _await_retained(self, vhost: str) -> None:
-        """Wait for the retained messages that any node has routed before it knew the new subscriptions.
-
-        A subscriber would otherwise get neither the message nor its retained copy, and keep the previous value.
-        """
-        del self._retained_barriers[vhost]
-        await self._calls.call_all(api.AwaitRetained(vhost=vhost))
+        self._retained.add(client, subscriptions, done)

@@ -1,0 +1,242 @@
+"""The limits of sessions, of retained messages, and of their users."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.metadata import topology_size
+from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
+from brokers.embedded.engine.core.mqtt import messages, topics
+from brokers.embedded.engine.core.mqtt.packets import Reason
+from brokers.embedded.engine.core.queue import recipients
+from brokers.embedded.engine.core.queue.backlogs import Backlog
+from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
+from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.session.expiry_and_limits import EVICTION_DELAY_MS
+from tests.unit.engine.amqp.recording import route
+from tests.unit.engine.mqtt.node import QUEUE, Node
+from tests.unit.engine.mqtt.test_abuse import connect, send
+from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
+
+SIZE = 10_000
+TRANSIENT = topics.get_transient_queue("n1")
+
+
+class MqttQueue(Queue):
+    """The first letter of a recipient is its user. Each message has about ``SIZE`` bytes."""
+
+    def __init__(
+        self, name: str, session_count: int = 1000, user_count: int = 1000, **policy: object
+    ) -> None:
+        super().__init__(**policy)
+        self.settings = adapt_to_mqtt(name, self.settings, session_count * SIZE, user_count * SIZE)
+        self.fail_over()
+
+    def fail_over(self) -> None:
+        super().fail_over()
+        if self.settings.has_recipients:
+            self.recipients.find_user = lambda recipient: recipient[0].strip("?")
+
+    @property
+    def recipients(self) -> recipients.Recipients:
+        assert self.leader.dispatcher.recipients is not None
+        return self.leader.dispatcher.recipients
+
+    def add(self, recipient: str, count: int, qos: int = 1) -> None:
+        extra: Any = {recipients.RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
+        body = bytes(SIZE - 200)
+        self.publish_raw([(route("e", "a"), messages.to_header(qos, {}, extra, len(body), 0), body)] * count)
+
+    def retain(self, client: str, *names: str, exchange: str = "e") -> None:
+        header = messages.to_header(
+            1, {}, messages.build_retained_headers(client[0], client, 0), SIZE - 200, 0
+        )
+        self.publish_raw([(route(exchange, name), header, bytes(SIZE - 200)) for name in names])
+
+    def attach_session(self, recipient: str, number: int, credit: int) -> None:
+        address = recipient.encode()
+        self.leader.receive(
+            NODE, m.Attach(1, number, credit, False, False, False, False, False, 0, 0, [], address=address)
+        )
+        self.run_until_idle()
+
+    def get_positions(self) -> dict[str, list[int]]:
+        index = self.recipients
+        return {
+            key.decode(): list(index.backlogs[key].positions)
+            for key in list(index.backlogs)
+            if index.peek(key)
+        }
+
+    def get_revoked(self) -> list[int]:
+        return [item.consumer for item in self.outbox if isinstance(item, m.Attached) and item.in_use]
+
+
+def test_a_backlog_knows_its_exact_size() -> None:
+    rng, backlog = random.Random(1), Backlog()
+    sizes = [rng.randrange(1000) for _ in range(2000)]
+    for position, size in enumerate(sizes):
+        backlog.add(position, size, False)
+        if rng.random() < 0.3:
+            backlog.remove_below(position - rng.randrange(20))
+        first = next(iter(backlog.positions))
+        for returned in range(max(0, first - rng.randrange(4)), first + 1):
+            backlog.add(returned, sizes[returned], True)
+        assert backlog.bytes == sum(sizes[item] for item in backlog.positions)
+        assert backlog.oldest_bytes == sizes[next(iter(backlog.positions))]
+
+
+@pytest.mark.parametrize("limit", [{"session_count": 3}, {"session_count": 1, "max_length_bytes": 3 * SIZE}])
+def test_a_session_over_its_size_loses_only_its_own_messages(limit: dict[str, Any]) -> None:
+    queue = MqttQueue(QUEUE, **limit)
+    queue.add("a1", 1)
+    queue.add("b1", 5)
+    assert queue.get_positions() == {"a1": [0], "b1": [3, 4, 5]}
+    assert queue.ready == 4
+
+
+def test_a_user_over_its_size_loses_the_oldest_messages_of_its_largest_session() -> None:
+    queue = MqttQueue(QUEUE, user_count=6)
+    for recipient, count in (("b1", 6), ("a1", 1), ("a2", 5), ("a3", 2), ("?1", 7)):
+        queue.add(recipient, count)
+    positions = queue.get_positions()
+    assert [positions[name] for name in ("a1", "a2", "a3")] == [[6], [9, 10, 11], [12, 13]]
+    assert (len(positions["b1"]), len(positions["?1"])) == (6, 7)
+    queue.attach_session("a2", 1, 10)
+    queue.add("a1", 3)
+    assert len(queue.get_positions()["a1"]) == 4
+
+
+def test_many_recipients_of_one_user_are_limited_together() -> None:
+    queue = MqttQueue(QUEUE, user_count=50)
+    for number in range(200):
+        queue.add(f"a{number}", 1)
+    assert queue.ready == 50
+
+
+@pytest.mark.parametrize("limit", [{"user_count": 4}, {"max_length": 4}, {"max_length_bytes": 4 * SIZE}])
+def test_retained_messages_are_limited_for_each_publishing_user(limit: dict[str, Any]) -> None:
+    queue = MqttQueue(topics.RETAINED_QUEUE, **limit)
+    queue.retain("b1", "other")
+    queue.retain("a1", "small")
+    queue.retain("a2", "1", "2", "3")
+    queue.retain("a2", "1")
+    queue.recipients.recheck()
+    queue.retain("a2", "4")
+    queue.retain("a2", "forged", exchange="")
+    assert sorted(queue.get_positions()) == ["1", "3", "4", "forged", "other", "small"]
+    queue.retain("b1", "3")
+    queue.fail_over()
+    queue.retain("a2", "5", "6")
+    assert sorted(queue.get_positions()) == ["3", "4", "5", "6", "forged", "other", "small"]
+
+
+@pytest.fixture
+def transient(monkeypatch: pytest.MonkeyPatch) -> MqttQueue:
+    monkeypatch.setattr(recipients, "MIN_MEMORY_BYTES", 0)
+    monkeypatch.setattr(recipients, "MIN_EVICTION_BYTES", 0)
+    queue = MqttQueue(TRANSIENT)
+    queue.leader.limits.get_memory_room = lambda: 16 * SIZE
+    queue.attach_session("a1", 1, 0)
+    queue.attach_session("a2", 2, 1)
+    return queue
+
+
+def test_a_slow_session_in_memory_loses_qos_0_messages(transient: MqttQueue) -> None:
+    transient.add("a1", 100, qos=0)
+    assert (transient.state.settled.floor, transient.ready, transient.get_revoked()) == (95, 5, [])
+    transient.leader.limits.get_memory_room = lambda: -1
+    transient.add("a1", 1, qos=0)
+    assert transient.get_positions() == {"a1": [100]}
+
+
+def test_qos_0_messages_behind_a_qos_1_message_do_not_end_the_session(transient: MqttQueue) -> None:
+    transient.add("a1", 1)
+    for _ in range(20):
+        transient.add("a1", 1, qos=0)
+    assert (transient.get_positions(), transient.ready, transient.get_revoked()) == (
+        {"a1": [*range(6)]},
+        6,
+        [],
+    )
+
+
+def test_a_slow_session_in_memory_is_ended_instead_of_losing_qos_1_messages(transient: MqttQueue) -> None:
+    transient.add("a1", 1)
+    transient.add("a2", 10)
+    assert transient.get_revoked() == []
+    transient.add("a2", 1)
+    assert (transient.get_revoked(), transient.state.messages) == ([2], 1)
+
+
+def test_a_queue_over_its_share_ends_the_session_with_the_oldest_message(transient: MqttQueue) -> None:
+    transient.add("a2", 1)
+    transient.add("a1", 1)
+    transient.leader.limits.is_over_share = True
+    for delay_ms, revoked in ((0, []), (EVICTION_DELAY_MS - 1, []), (1, [2]), (500, [2, 1])):
+        transient.now += delay_ms
+        transient.run_until_idle()
+        assert transient.get_revoked() == revoked
+    assert transient.state.messages == 0
+
+
+def test_the_client_of_an_ended_session_gets_quota_exceeded() -> None:
+    node = Node()
+    connection = connect(node, "a")
+    node.broker.consumers.pop().on_revoked()
+    assert [packet.reason for packet in send(node, connection)] == [Reason.QUOTA_EXCEEDED]
+
+
+def apply(node: Node, change: changes.SessionChange) -> bool:
+    return not node.cluster.commit(changes.build_command([change], 1000)).value
+
+
+def log_in(node: Node, user: str, client_id: str, will_bytes: int = 0) -> bool:
+    will = Will("1", "", "", b"a", bytes(will_bytes), 0, False, b"", 0, user) if will_bytes else None
+    latest = "1" if client_id in node.metadata.state.vhosts["/"].mqtt.sessions else ""
+    session = Session(f"{client_id}#12345678", "1", user=user, expiry_s=60, will=will)
+    return apply(node, changes.Connect("/", client_id, latest, session, False))
+
+
+def subscribe(node: Node, client_id: str, topic_filter: str) -> bool:
+    subscription = Subscription(f"{client_id}#12345678", topic_filter, 1, 0, "amq.topic", QUEUE)
+    return apply(node, changes.Subscribe("/", client_id, "1", [subscription]))
+
+
+@pytest.mark.parametrize("resource", ["sessions", "subscriptions", "wills", "due wills", "QoS 2"])
+def test_one_user_cannot_fill_the_topology(resource: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(topology_size, "MAX_VHOST_BYTES", 100_000)
+    monkeypatch.setattr(topology_size, "RESERVED_VHOST_BYTES", 5000)
+    node, exchanges = Node(), Exchanges(tuple((number, True, (1,)) for number in range(20)))
+    node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
+    for name in map(str, range(400)):
+        client_id = "0" if resource in ("subscriptions", "due wills") else name
+        log_in(node, "evil", client_id, 1000 * ("wills" in resource))
+        if resource == "subscriptions":
+            subscribe(node, "0", name)
+    for name in map(str, range(400)) if resource == "QoS 2" else ():
+        apply(node, changes.SaveExchanges("/", name, "1", exchanges))
+    assert 80_000 < node.metadata.state.vhosts["/"].mqtt.size_by_user["evil"] < 95_000
+    assert not log_in(node, "evil", "new", 1000)
+    assert log_in(node, "evil", "0")
+    assert log_in(node, "good", "device", 1000)
+    assert subscribe(node, "device", "a")
+    node.check_snapshot()
+
+
+def test_a_shared_subscription_is_charged_to_its_oldest_member() -> None:
+    node = Node()
+    node.cluster.client().ok(methods.QueueDeclare(QUEUE, durable=True))
+    state = node.metadata.state.vhosts["/"].mqtt
+    for user in ("first", "second"):
+        log_in(node, user, user)
+        subscribe(node, user, "$share/s/a")
+    for user in ("first", "second"):
+        assert state.find_user("$share/s/a") == state.find_user(f"{user}#12345678") == user
+        apply(node, changes.Delete("/", user, "1"))
+    assert (state.find_user("$share/s/a"), state.size_by_user) == ("", {})
