@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 from brokers.embedded.engine.control.rows import Restriction
-from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, Owner, ResourceAccount
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, OWNER_FACTOR, Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.metadata.changes.mqtt import Connect, SessionChange, Subscribe
 from brokers.embedded.engine.core.metadata.commands import Command
@@ -194,21 +194,32 @@ class Shares:
         elif vhost is not None and isinstance(change, Connect):
             previous = vhost.mqtt.find(change.client_id)
             size = change.session.size - (previous.size if previous else 0)
-        return self._reserve(change.vhost, size)
+        session = (
+            change.session if isinstance(change, Connect) else vhost and vhost.mqtt.find(change.client_id)
+        )
+        return self._reserve(change.vhost, size, session.user if session else "")
 
-    def _reserve(self, vhost: str, size: int) -> Callable[[], None]:
+    def _reserve(self, vhost: str, size: int, mqtt_user: str | None = None) -> Callable[[], None]:
         """Charge a virtual host's topology with ``size`` more bytes until the returned function is called.
 
         The node that receives a change decides, so that every replica can apply it. Raise ``AmqpError`` 406.
         """
         size = 0 if vhost == CONSOLE_VHOST else max(0, size)
-        if size and (owner := self._measure_topology(vhost)).is_over_share(size):
+        owner = self._measure_topology(vhost)
+        own_bytes = int(owner.size * self._get_topology_fraction(vhost, mqtt_user)) if size else 0
+        if size and owner.group.is_over_share(owner.usage, own_bytes, OWNER_FACTOR, size):
             raise errors.precondition_failed(
                 f"the topology of vhost '{vhost}' {owner.describe_excess()}; delete queues, bindings or MQTT "
                 "sessions, or add memory"
             )
         self._add_reservation(vhost, size)
         return partial(self._add_reservation, vhost, -size)
+
+    def _get_topology_fraction(self, name: str, mqtt_user: str | None) -> float:
+        """Return the part of a topology that belongs to one user's MQTT sessions, or for None, to no session."""
+        vhost = self._metadata.state.vhosts[name]
+        sizes, total = vhost.mqtt.size_by_user, max(1, vhost.size)
+        return 1 - sum(sizes.values()) / total if mqtt_user is None else sizes.get(mqtt_user, 0) / total
 
     def _add_reservation(self, vhost: str, size: int) -> None:
         self._reserved[vhost] += size
@@ -243,7 +254,18 @@ class Shares:
             for peer in self._peers.links:
                 self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
         if report != previous or is_forced:
+            for group in previous.queues | report.queues:
+                self._notify_leader(group, is_over_share=group in report.queues)
             self._apply()
+
+    def _notify_leader(self, group: int, *, is_over_share: bool) -> None:
+        """Let a queue of MQTT sessions in memory end the sessions that keep it over its share."""
+        replica = self._queues.replicas.get(group)
+        if replica is not None and replica.leader is not None:
+            limits = replica.leader.limits
+            if limits.settings.max_session_memory is not None:
+                limits.is_over_share = is_over_share
+                self._queues.schedule_leader(replica)
 
     def _measure_queue(self, group: int) -> None:
         replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)

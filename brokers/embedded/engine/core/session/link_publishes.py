@@ -295,7 +295,9 @@ class LinkPublishes:
     def _reserve(self, batch: Batch) -> bool:
         """Return whether flow control allows the next batch to be sent now, and count it as sent if so."""
         backlog = self.backlog
-        if self._node_backlog.blocked and not self.has_internal_messages:
+        # Subscribers get their retained messages through the transient session queue even if the disks are full.
+        needs_disk = self.copier is None or self.is_durable
+        if needs_disk and self._node_backlog.blocked and not self.has_internal_messages:
             return False
         # A message that moves between durable queues needs no more memory or disk space in the end.
         if self.is_restricted and not (batch.is_sent or (self.has_internal_messages and self.is_durable)):
@@ -303,7 +305,7 @@ class LinkPublishes:
         if not (batch.is_sent or backlog.has_room):
             backlog.waiting[self._link] = None
             return False
-        if not self._node_backlog.try_reserve(batch.size):
+        if needs_disk and not self._node_backlog.try_reserve(batch.size):
             return False
         if not batch.is_sent:
             batch.is_sent = True

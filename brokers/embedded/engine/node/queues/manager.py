@@ -534,13 +534,22 @@ class Queues:
         leader = replica.become_leader(term, [self._me, *peers], settings, is_read_only=is_read_only)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.attachments.unreported_nodes = self._unreachable_nodes()
+        if info is not None and settings.max_session_memory is not None:
+            usage = self.memory.account.get_usage(info.vhost)
+            leader.limits.get_memory_room = lambda: usage.room
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(self._can_deliver_to, replica.group)
         leader.dispatcher.is_out_of_time = self._is_slice_over
+        if leader.dispatcher.recipients is not None and info is not None:
+            leader.dispatcher.recipients.find_user = partial(self._find_mqtt_user, info.vhost)
         self._awaiting_resume.add(replica.group)
         self.changed_groups.add(replica.group)
         self.unmeasured[replica.group] = None
         self.schedule_leader(replica)
+
+    def _find_mqtt_user(self, vhost_name: str, recipient: str) -> str:
+        vhost = self._metadata.state.vhosts.get(vhost_name)
+        return "" if vhost is None else vhost.mqtt.find_user(recipient)
 
     def _deduplication_rules(self, group: int) -> Mapping[str, DeduplicationRule]:
         return self._metadata.state.deduplication_rules(group)
