@@ -51,7 +51,7 @@ NodeStatus = Literal["running", "down", "starting", "draining", "drained", "stop
 QueueState = Literal["running", "electing", "no-quorum", "fenced"]
 ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
 ConnectionState = Literal["running", "blocked", "flow", "closing"]
-"""``blocked``: publishing is paused by an alarm or a restriction. ``flow``: it is briefly throttled by flow control."""
+"""``blocked``: an alarm or a restriction has paused publishing. ``flow``: it is briefly throttled."""
 QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
 """The actions of a client on a queue. ``left`` means that the client stopped consuming."""
 ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]

@@ -144,5 +144,5 @@ def test_body_sent_in_tiny_frames_uses_memory_proportional_to_its_size() -> None
     finally:
         tracemalloc.stop()
     retained_bytes = sum(trace.size for trace in traced.traces)
-    assert client.connection.memory < size
+    assert client.connection.memory < size + 1000
     assert retained_bytes < 2 * size

@@ -24,11 +24,10 @@ def get_published(node: Node) -> list[bytes]:
 
 def set_blocked(node: Node, connection: TranslatedConnection, cause: str, is_blocked: bool) -> None:
     if cause == "queue":
-        connection.restrict(is_throttled=is_blocked, reason="")
-        connection.tick(0.0)
+        connection.restrict(is_throttled=is_blocked, reason="the queue is full" * is_blocked)
     elif is_blocked:
         node.broker.flow.hold(cause)
-    else:
+    if not is_blocked:
         node.broker.flow.release(1)
 
 

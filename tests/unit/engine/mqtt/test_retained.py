@@ -152,7 +152,7 @@ def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
         await Client(node).subscribe("#")
         client = Client(node)
         await until(lambda: client.get(Type.CONNACK))
-        assert node.queues.publish_backlog.bytes == 0
+        assert node.queues.publish_backlog.size == 0
         raise_disk_alarm(node, False)
         assert await client.receive(2) == [b"a", b"b"]
         await until(lambda: not node.service.metadata.state.vhost("/").mqtt.sessions["c"].retained_filters)

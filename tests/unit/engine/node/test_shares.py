@@ -8,6 +8,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.listeners import backpressure
+from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from tests.unit.engine.amqp.recording import handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
 
@@ -23,6 +24,8 @@ def small_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQ_MEMORY_LIMIT", str(32 * MIB))
     monkeypatch.setattr(alarms, "resident_bytes", lambda: 24 * MIB)
     monkeypatch.setattr(backpressure, "RESTRICTED_NOTIFY_AFTER_S", 0)
+    # A blocked client without a socket would count as disconnected.
+    monkeypatch.setattr(AmqpSocket, "_has_peer_closed", lambda self: False)
 
 
 async def connect(broker: Broker, vhost: str = "/") -> Client:
