@@ -20,7 +20,7 @@ from typing import Final
 SOURCE_ROOT: Final = Path(__file__).resolve().parent
 ENGINE: Final = Path("brokers/embedded/engine")
 MODULES: Final = {
-    "core": "histograms lease memory peer_stream",
+    "core": "histograms lease memory pacing peer_stream",
     "core/amqp": (
         "assembly channel confirms connection consumer frames limits prefetch routes scanner translation unacked"
     ),

@@ -17,7 +17,7 @@ from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core.amqp.connection import Connection
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
 from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
@@ -222,6 +222,7 @@ class Node:
             directory,
             peers,
             lease,
+            scheduler,
             run_with_token=lambda *call: self.console_tokens.run(*call),
         )
         return ClusterLayer(
@@ -250,8 +251,7 @@ class Node:
         """Build the queues, the flow control and the broker."""
         scheduler, peers = self.scheduler, self.peers
         connections: dict[Connection, str] = {}
-        time_slice = TimeSlice(time.monotonic)
-        scheduler.add_work_source(lambda: time_slice.deferred_count)
+        time_slice = scheduler.slice
         flow = PublishFlowControl(lambda: self.lease.is_valid() and not self.guard.is_lag_exceeded())
         input_memory = InputMemory()
         revocation = Revocation(self.metadata, time_slice, connections)
@@ -506,13 +506,16 @@ class Node:
             return
         try:
             self.broker.slice.run_deferred()
+            started_at = time.monotonic()
             self.queues.flush_links()
-            deadline = time.monotonic() + MAX_TURN_S
+            started_at = self.scheduler.slice.record(started_at, "sending publishes and acks to the queues")
+            deadline = started_at + MAX_TURN_S
             self._process(deadline)
             if self.replication.has_unwritten_records:
                 self.replication.write()
                 if self.replication.has_work:
                     self._process(deadline)
+            self.scheduler.slice.record(started_at, "replication and deliveries")
             self.scheduler.end_turn()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()

@@ -59,7 +59,7 @@ async def run(world: World, scenario: str) -> None:
     if scenario == "lagging":
         withhold_metadata(node.applier)
     elif scenario == "time-slices":
-        vars(node.broker.slice)["run"] = lambda action, lane=None: withheld.append(action)
+        vars(node.broker.slice)["run"] = lambda action, lane=None, vhost="": withheld.append(action)
     await change(other, commands.delete_policy("/", "limit"))
     await publish(other)
     if scenario == "restart":

@@ -66,7 +66,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "ENDED_DELAY_S": (1.0, 0.0, 3.0),
         "UNKNOWN_DELAY_S": (4.0, 1.0),
         "SWEEP_INTERVAL_S": (2.0, 0.5),
-        "MAX_RECIPIENTS_PER_TICK": (256, 4),
+        "STEP_S": (0.005, 0.0001),
     },
     "core.queue.standby_entries": {"MAX_DEFERRED_BATCHES": (8, 1, 2)},
     "management.standby.base": {"ITEMS_PER_TURN": (250, 1, 3)},

@@ -29,7 +29,7 @@ from brokers.embedded.engine.node.cluster.peers import JSON
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
-from brokers.embedded.engine.node.pacing import CallPacer
+from brokers.embedded.engine.node.pacing import Lane, Pacer, current_lane
 from brokers.embedded.engine.node.queues.scrub import Scrub, digest
 from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 
@@ -66,7 +66,6 @@ class NodeApi(ManagementApi):
         self.view = view
         self._recorded_calls = RecordedCalls(self._metadata, self._calls, self._broker.activity)
         self._authentication = AuthenticationApi(cluster, messaging)
-        self._call_pacer = CallPacer()
         self.watch = view.watch
         self._nodes = nodes
         self._scrub = scrub
@@ -80,12 +79,14 @@ class NodeApi(ManagementApi):
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
         if (login := params.get("required_login")) is not None:
             required = validate(login, api.RequiredLogin, "required_login")
-            await self._call_pacer.pace(required.user)
+            current_lane.set(Lane(self._scheduler, (NodeApi, required.user)))
+            await Pacer().pace()  # The costs of concurrent calls must not add up in one iteration.
             await self._authentication.check_login(required)
         return await self._recorded_calls.call(method, params)
 
     async def run(self) -> None:
         """Refresh the node and queue statistics and run the periodic maintenance checks until canceled."""
+        current_lane.set(Lane(self._scheduler, NodeApi))
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(_run_periodically(self.view.run, RESTART_DELAY_S))
             tasks.create_task(_run_periodically(self._traffic.sample, RESTART_DELAY_S))

@@ -21,6 +21,7 @@ from brokers.embedded.engine.control.message_outcomes import OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message, TimelineBucket
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, not_found
 from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import EntryLost, EntryMessages, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -28,7 +29,6 @@ from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.core.session import stream
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.message_traces import (
-    TIME_SLICE_S,
     MessageOutcomes,
     MessageTraces,
     TraceReader,
@@ -178,7 +178,7 @@ class HistoryScan:
             if first == self.position < end:
                 yield await self._entry(end)
             self._busy_s += thread_time() - started_at
-            if self._busy_s >= TIME_SLICE_S:
+            if self._busy_s >= STEP_S:
                 await asyncio.sleep(self._busy_s)
                 self._busy_s = 0.0
 

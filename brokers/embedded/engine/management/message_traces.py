@@ -7,7 +7,6 @@ stops after one second, in which case the result is marked incomplete.
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass
@@ -26,14 +25,13 @@ from brokers.embedded.engine.core.queue.journal import (
 )
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.session.recorder import RESOLUTION_MS, decode_identity
+from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 MAX_CACHED_JOURNALS: Final = 64
 """Maximum number of decoded journals in the cache, across all queues."""
 RECORD_BYTES: Final = 250
 """The memory of a decoded journal record."""
-TIME_SLICE_S = 0.004
-"""After reading for this long, the reader sleeps for the same time."""
 READ_TIME_LIMIT_S: Final = 1.0
 MAX_STEPS: Final = 1000
 """Maximum number of events per message. Beyond that, the first and the last ones are retained."""
@@ -160,7 +158,7 @@ class TraceReader:
     async def _journals(
         self, replica: QueueReplica, traces: MessageTraces, deadline: float
     ) -> AsyncIterator[Journal]:
-        slice_started_at = perf_counter()
+        pacer = Pacer()
         for index_range in replica.state.journals.find_ranges(traces.first, traces.end):
             journals: list[Journal] = []
             at = index_range.last
@@ -171,9 +169,7 @@ class TraceReader:
                     break
                 journals.append(journal)
                 at = journal.previous
-                if perf_counter() - slice_started_at > TIME_SLICE_S:
-                    await asyncio.sleep(TIME_SLICE_S)
-                    slice_started_at = perf_counter()
+                await pacer.pace()
             for journal in reversed(journals):
                 yield journal
 

@@ -27,8 +27,7 @@ from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.redrive import check_leader
 from brokers.embedded.engine.node.cluster.rpc import queue_of
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
-from brokers.embedded.engine.node.pacing import Pacer, Turnstile
+from brokers.embedded.engine.node.pacing import Pacer
 from brokers.patterns.wildcards import search_matcher
 
 MAX_IN_FLIGHT_BYTES: Final = 1 << 20
@@ -43,10 +42,6 @@ RetainedMessage = tuple[int, bytes, bytes, bytes | memoryview]
 
 
 class MqttApi(ManagementApi):
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
-        super().__init__(cluster, messaging)
-        self._turnstile = Turnstile()
-
     async def do_await_retained(self, command: api.AwaitRetained) -> None:
         info = self._vhost(command.vhost).queues.get(topics.RETAINED_QUEUE)
         if info is None or (link := self._queues.links.get(info.group)) is None:
@@ -57,7 +52,7 @@ class MqttApi(ManagementApi):
             await asyncio.sleep(POLL_INTERVAL_S / 4)
 
     async def do_list_mqtt_sessions(self, command: api.ListMqttSessions) -> Listing[MqttSession]:
-        query, pacer = command.query, Pacer(self._turnstile)
+        query, pacer = command.query, Pacer()
         vhost, is_by_backlog = self._vhost(query.vhost), query.sort == "queued"
         backlogs: dict[str, tuple[int, int]] = {}
         if is_by_backlog:
@@ -140,7 +135,7 @@ class MqttApi(ManagementApi):
     async def do_mqtt_backlogs(
         self, command: api.CountMqttBacklogs, queue: LeaderQueue
     ) -> Mapping[str, tuple[int, int]]:
-        index, pacer = queue.leader.dispatcher.recipients, Pacer(self._turnstile)
+        index, pacer = queue.leader.dispatcher.recipients, Pacer()
         if index is None or queue.leader.is_read_only:
             raise conflict(f"queue {queue.info.name!r} serves no MQTT sessions on this site")
         heap: list[tuple[tuple[int, int], bytes]] = []
@@ -252,7 +247,7 @@ class MqttApi(ManagementApi):
         is_exact = literal == topic_filter != ""
         # "a/#" also matches "a".
         prefix = topics.swap_separators((literal if is_exact else literal.removesuffix("/")).encode())
-        pacer, start = Pacer(self._turnstile), max(prefix, after + b"\0" if after else b"")
+        pacer, start = Pacer(), max(prefix, after + b"\0" if after else b"")
         while (slot := bisect_left(index.sorted_keys, start)) < len(index.sorted_keys):
             key = index.sorted_keys[slot]
             if not key.startswith(prefix) or (is_exact and key != prefix):

@@ -1,54 +1,59 @@
-"""Keeps control calls and the routing of stored messages from monopolizing the event loop."""
+"""Keeps coroutines and the routing of stored messages from monopolizing the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from time import monotonic
+from collections.abc import Hashable
+from contextvars import ContextVar
+from typing import NamedTuple
 
-SLICE_S = 0.005
+from brokers.embedded.engine.core.pacing import STEP_S
+from brokers.embedded.engine.node.scheduler import Scheduler
+
 OVER_BUDGET_RETRY_MS = 10_000
 """Delay before a stored message that exceeded the routing budget is routed again."""
 OVER_BUDGET_PAUSE_MS = 1_000
 
 
+class Lane(NamedTuple):
+    """The place where a task waits for time on its node."""
+
+    scheduler: Scheduler
+    key: Hashable
+    vhost: str = ""
+
+
+current_lane: ContextVar[Lane | None] = ContextVar("current_lane", default=None)
+"""Set for each control API call, link and background job, and inherited by their tasks. None outside a node."""
+
+
 class Pacer:
-    """Lets a coroutine yield to the event loop by elapsed time, for loops whose items vary widely in cost."""
-
-    def __init__(self, turnstile: Turnstile | None = None) -> None:
-        self._until, self._turnstile = monotonic() + SLICE_S, turnstile
-
-    async def pace(self) -> None:
-        """Yield to the event loop if the caller has run for ``SLICE_S`` since it last yielded."""
-        if monotonic() >= self._until:
-            await (self._turnstile.wait() if self._turnstile else asyncio.sleep(0))
-            self._until = monotonic() + SLICE_S
-
-
-class Turnstile:
-    """Lets coroutines continue in order, at most one per event loop iteration and per ``interval_s``."""
-
-    def __init__(self, interval_s: float = 0) -> None:
-        self._lock, self._interval_s = asyncio.Lock(), interval_s
-
-    async def wait(self) -> None:
-        async with self._lock:
-            await asyncio.sleep(self._interval_s)
-
-
-class CallPacer:
-    """Spreads each user's concurrent calls over event loop iterations, so that their costs do not add up in one."""
+    """Lets a coroutine share the node's time slice with the clients and all other coroutines."""
 
     def __init__(self) -> None:
-        self._until: dict[str, float] = {}
+        self._until = 0.0
 
-    async def pace(self, user: str) -> None:
-        """Wait for an iteration in which the first call of ``user`` started less than ``SLICE_S`` ago."""
-        while user in self._until:
-            if monotonic() < self._until[user]:
-                return
+    async def pace(self) -> None:
+        """Wait in the ``current_lane`` if the time slice is used up. The caller may then run for ``STEP_S``."""
+        if (lane := current_lane.get()) is None:
             await asyncio.sleep(0)
-        self._until[user] = monotonic() + SLICE_S
-        asyncio.get_running_loop().call_soon(self._until.pop, user)
+            return
+        time_slice = lane.scheduler.slice
+        if time_slice.clock() < self._until:
+            return
+        lane.scheduler.wake()  # Only a turn starts the next time slice.
+        if not time_slice.is_over:
+            self._until = time_slice.end
+            return
+        is_resumed = asyncio.Event()
+
+        def resume() -> None:
+            time_slice.reserve(STEP_S)  # The coroutine runs after this callback, outside the time slice.
+            is_resumed.set()
+
+        time_slice.defer(resume, lane.key, lane.vhost)
+        await is_resumed.wait()
+        self._until = time_slice.clock() + STEP_S
 
 
 class OverBudgetBackoff:

@@ -11,12 +11,17 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from typing import Final, Generic, TypeVar
 
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.clocks import RunningTime
 
 TICK_S: Final = 0.02
 SLOW_CHECK_INTERVAL_S: Final = 0.5
+LONG_TURN_S: Final = 0.1
+"""An event loop stall that takes more CPU time is logged, at most once per ``LONG_TURN_LOG_INTERVAL_S``."""
+LONG_TURN_LOG_INTERVAL_S: Final = 10.0
 
 _log = logging.getLogger(__name__)
 
@@ -63,8 +68,10 @@ class Scheduler:
         """The seconds by which the latest tick was late."""
         self.longest_turn = 0.0
         """The longest event loop stall, in seconds, caused by the node's own work. Reset by each usage report."""
+        self.slice = TimeSlice(time.monotonic)
         self._turn = turn
-        self._work_sources: list[Callable[[], object]] = []
+        self._work_sources: list[Callable[[], object]] = [lambda: self.slice.deferred_count]
+        self._next_warning_at = 0.0
         self._tick_work: dict[Phase, list[Callable[[], None]]] = {phase: [] for phase in Phase}
         self._last_slow_check_at = loop.time()
 
@@ -109,12 +116,28 @@ class Scheduler:
             previous, now = now, self.now()
             previous_cpu_time, cpu_time = cpu_time, time.thread_time()
             self.tick_delay = now - previous - TICK_S
-            self.longest_turn = max(self.longest_turn, min(self.tick_delay, cpu_time - previous_cpu_time))
+            self.record_stall(min(self.tick_delay, cpu_time - previous_cpu_time), now)
             self.tick(now)
+
+    def record_stall(self, stall_s: float, now: float) -> None:
+        """Record the CPU time by which a tick was late. If it is too long, log the slowest work since the last."""
+        self.longest_turn = max(self.longest_turn, stall_s)
+        if stall_s > LONG_TURN_S and now >= self._next_warning_at:
+            self._next_warning_at = now + LONG_TURN_LOG_INTERVAL_S
+            work, vhost = self.slice.slowest
+            _log.warning(
+                "an event loop iteration delayed all clients by %d ms; its slowest measured part took %d ms: %s%s",
+                stall_s * 1000,
+                self.slice.slowest_s * 1000,
+                _describe(work),
+                f" in vhost {vhost!r}" if vhost else "",
+            )
+        self.slice.slowest_s, self.slice.slowest = 0.0, ("", "")
 
     def tick(self, now: float) -> None:
         """Run the work of one tick at the loop time ``now``."""
         self.running_time.tick(now)
+        started_at = self.slice.clock()
         for phase, callbacks in self._tick_work.items():
             if phase is Phase.SLOW_CHECKS:
                 if now - self._last_slow_check_at < SLOW_CHECK_INTERVAL_S:
@@ -122,6 +145,7 @@ class Scheduler:
                 self._last_slow_check_at = now
             for callback in callbacks:
                 callback()
+                started_at = self.slice.record(started_at, callback)
         self.wake()
 
     # -- fatal errors ---------------------------------------------------------------------------------
@@ -136,6 +160,13 @@ class Scheduler:
         """Stop the node if the finished ``task`` raised an exception. Use it as the task's done callback."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)
+
+
+def _describe(work: object) -> str:
+    """Return the name of a callback without its arguments, which may hold secrets, or else ``work`` as text."""
+    if isinstance(work, partial):  # The first argument of a wrapper is the actual callback.
+        return _describe(work.args[0] if work.args and callable(work.args[0]) else work.func)
+    return str(getattr(work, "__qualname__", work))
 
 
 class RecurringCheck(Generic[Item]):

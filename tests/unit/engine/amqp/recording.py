@@ -13,9 +13,10 @@ from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError, login_refused, no_exchange, vhost_not_found
 from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames, frame, method_frame
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome, Target
+from brokers.embedded.engine.core.pacing import TimeSlice
 
 
 class RecordingQueue:

@@ -10,12 +10,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.frames import method_frame
-from brokers.embedded.engine.core.amqp.limits import (
-    MAX_CONNECTIONS_PER_SLICE,
-    OVERRUN_S,
-    TIME_SLICE_S,
-    TimeSlice,
-)
+from brokers.embedded.engine.core.pacing import MAX_CONNECTIONS_PER_SLICE, OVERRUN_S, TIME_SLICE_S, TimeSlice
 from tests.unit.engine.amqp.recording import Client, RecordingBroker, open_client, publish
 
 BODIES = [b"1", b"2", b"3"]

@@ -15,24 +15,26 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from brokers.embedded.engine.core.links.frames import FRAME_MAX
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.management.links import link
 from brokers.embedded.engine.management.links.client import Client, LinkError
 from brokers.embedded.engine.management.links.host import get_tls_context
 from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
-from brokers.embedded.engine.node.pacing import Turnstile
+from brokers.embedded.engine.node.pacing import Lane, current_lane
+from brokers.embedded.engine.node.scheduler import Scheduler
 
 
-def receive(data: bytes, turnstile: Turnstile, has_alarm: Callable[[], bool] = bool) -> Client:
+def receive(data: bytes, has_alarm: Callable[[], bool] = bool) -> Client:
     reader = asyncio.StreamReader()
     reader.feed_data(data)
     reader.feed_eof()
-    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), turnstile, has_alarm)
+    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), has_alarm)
 
 
 def test_remote_texts_have_no_password_or_control_character() -> None:
     async def run() -> None:
         methods = m.ConnectionBlocked("wrong\0hunter@2"), m.ConnectionClose(403, "wrong\x1bhunter@2")
-        client = receive(b"".join(method_frame(0, method) for method in methods), Turnstile())
+        client = receive(b"".join(method_frame(0, method) for method in methods))
         with pytest.raises(LinkError, match=r"^wrong \*+$"):
             await client.wait_for_failure()
         assert client.blocked_reason.endswith("wrong ********")
@@ -46,10 +48,17 @@ def test_weak_passwords_do_not_garble_errors(password: str) -> None:
     assert AmqpUri.parse(f"amqp://app:{password}@east").sanitize(text) == text
 
 
-def test_floods_are_processed_in_separate_iterations() -> None:
+def test_floods_are_processed_in_separate_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        turnstile, finished = Turnstile(), [0]
-        clients = [receive(HEARTBEAT * 1000, turnstile) for _ in range(10)]
+        def turn() -> None:
+            scheduler.slice.run_deferred()
+            scheduler.end_turn()
+
+        scheduler, finished = Scheduler(asyncio.get_running_loop(), turn), [0]
+        scheduler.slice.clock = lambda: 0.0
+        monkeypatch.setattr(TimeSlice, "is_over", True)
+        current_lane.set(Lane(scheduler, None))
+        clients = [receive(HEARTBEAT * 1000) for _ in range(10)]
         for _ in range(100):
             await asyncio.sleep(0)
             finished.append(sum(bool(client.error) for client in clients))
@@ -63,7 +72,7 @@ def test_a_large_message_waits_for_the_end_of_a_memory_alarm() -> None:
         body, has_alarm = bytes(2 << 20), Mock(return_value=True)
         method = method_frame(1, m.BasicReturn(312, "", "", ""))[7:-1]
         frames = content_frames(1, method, encode_header(BasicProperties(), len(body)), body, FRAME_MAX)
-        client = receive(b"".join(frames), Turnstile(), has_alarm)
+        client = receive(b"".join(frames), has_alarm)
         client.on_message = on_message = Mock()
         for _ in range(100):
             await asyncio.sleep(0)

@@ -14,12 +14,12 @@ from brokers.embedded.engine.control.protocol import ControlError, encode
 from brokers.embedded.engine.control.server import ROWS_PER_SLICE, encode_cooperatively
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
 from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.management import client_details
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
@@ -206,7 +206,9 @@ def test_a_lost_connection_is_released_later_in_an_overrun_turn_and_loses_no_mes
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane: deferred.append(action))
+            patch.setattr(
+                broker.node.broker.slice, "defer", lambda action, lane, vhost="": deferred.append(action)
+            )
             client.socket.connection_lost(None)
         await broker.call("publish", routing_key="q", payload="m")
         await until(lambda: connection.channels[1].consumers["tag"].buffered)
@@ -225,7 +227,7 @@ def test_a_connection_that_waits_to_be_closed_cannot_publish(
         client = await broker.connect()
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane: None)
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, lane, vhost="": None)
             assert broker.node.broker.disconnect(lambda connection: True, "test") == 1
         client.send(publish(1))
         assert (await client.expect(m.ConnectionClose)).reply_code == 320
@@ -260,7 +262,9 @@ def test_a_queue_that_is_created_in_an_overrun_turn_waits_for_its_policy(
         queues = broker.node.queues
         with monkeypatch.context() as patch:
             overrun(patch)
-            patch.setattr(broker.node.broker.slice, "run", lambda action, lane=None: deferred.append(action))
+            patch.setattr(
+                broker.node.broker.slice, "run", lambda action, lane=None, vhost="": deferred.append(action)
+            )
             declaring = asyncio.create_task(broker.call("declare_queue", name="q", durable=durable))
             await until(lambda: bool(queues.replicas))
         [group] = queues.replicas
@@ -302,11 +306,13 @@ def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: p
     async def scenario(broker: Broker) -> None:
         await broker.connect()
         login = {**await broker.call("describe_login", user="guest"), "user": "guest"}
-        monkeypatch.setattr(pacing, "SLICE_S", 0)
+        monkeypatch.setattr(TimeSlice, "is_over", True)
         calls = [asyncio.create_task(broker.call("ping", required_login=login)) for _ in range(5)]
-        await asyncio.sleep(0)
-        assert sum(call.done() for call in calls) == 1
-        await asyncio.gather(*calls)
+        counts = [0]
+        while counts[-1] < len(calls):
+            await asyncio.sleep(0)
+            counts.append(sum(call.done() for call in calls))
+        assert set(counts) == set(range(6))
 
     run(scenario)
 
@@ -334,7 +340,7 @@ def test_a_metadata_snapshot_is_written_in_slices_and_ignores_later_changes(
             store(replication, group, index, state, keep_from)
 
         monkeypatch.setattr(Replication, "snapshot", record)
-        monkeypatch.setattr(snapshots, "TIME_SLICE_S", 0)
+        monkeypatch.setattr(snapshots, "STEP_S", 0)
         with monkeypatch.context() as patch:
             patch.setattr(snapshots, "METADATA_SNAPSHOT_ENTRIES", 1)
             node.applier._snapshots.check(node.scheduler.now())

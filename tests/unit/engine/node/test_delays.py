@@ -11,10 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.memory import MemoryBudget
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.node.pacing import OverBudgetBackoff
-from brokers.embedded.engine.node.queues.delays import TIME_SLICE_S, DelayReleaser, Delays, Schedule
+from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays, Schedule
 from brokers.embedded.engine.node.queues.fences import Fences
 from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 
@@ -103,7 +104,7 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
 
     def turn(self: DelayReleaser, time: object, until: float, schedule_size: int) -> bool:
         served.append(self._replica.group)
-        clock[0] = max(clock[0], until) + TIME_SLICE_S / 10
+        clock[0] = max(clock[0], until) + STEP_S / 10
         return True
 
     monkeypatch.setattr(DelayReleaser, "turn", turn)

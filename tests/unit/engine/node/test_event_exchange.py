@@ -12,11 +12,11 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.connection import Connection
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, EVENT_EXCHANGE, QueueInfo
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.listeners import event_exchange
 from brokers.embedded.engine.node.listeners.event_exchange import EventExchange

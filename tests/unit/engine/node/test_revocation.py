@@ -12,11 +12,11 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.embedded.engine.core.amqp.frames import method_frame
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
 from brokers.embedded.engine.core.session.link_requests import LinkRequests
 from brokers.embedded.engine.management.definitions import export
@@ -181,7 +181,9 @@ def test_a_review_is_spread_over_turns_and_sees_later_changes(
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
             patch.setattr(TimeSlice, "is_over", True)
-            patch.setattr(TimeSlice, "defer", lambda self, action, lane=None: deferred.append(action))
+            patch.setattr(
+                TimeSlice, "defer", lambda self, action, lane=None, vhost="": deferred.append(action)
+            )
             await permit(broker, write="")
             await permit(broker, read="")
             turns = 0

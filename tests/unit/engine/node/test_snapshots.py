@@ -119,7 +119,7 @@ def test_restarted_replica_does_not_refer_to_entries_its_snapshot_released() -> 
 
 def test_busy_queues_are_snapshotted_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every queue always has new entries, and each check has time for only one snapshot."""
-    monkeypatch.setattr(snapshots, "TIME_SLICE_S", 0.0)
+    monkeypatch.setattr(snapshots, "STEP_S", 0.0)
     replication = FakeReplication()
     replica, queues = host_replica(state_with_messages(1), replication)
     queues.replicas = {group: copy(replica) for group in range(40)}

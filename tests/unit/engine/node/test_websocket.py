@@ -12,8 +12,8 @@ import pytest
 import wsproto
 from wsproto import events
 
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.listeners import amqp, websocket
 from brokers.embedded.engine.node.listeners.protocol_ports import LISTENER_TYPES, ProtocolPort
 from brokers.embedded.engine.node_process import Node

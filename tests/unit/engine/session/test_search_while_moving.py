@@ -12,7 +12,6 @@ from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.queue import retention
 from brokers.embedded.engine.management.browse import BrowseSelection, scan
 from brokers.embedded.engine.management.history import HistoryScan
-from brokers.embedded.engine.node import pacing
 from tests.unit.engine.session.test_compactor import BODY_BYTES, Queue, Replica
 
 SEARCH = MessageSearch.parse('"*7 x*"')
@@ -64,7 +63,6 @@ def test_scan_yields_to_the_event_loop_after_each_slow_message(
             count += 1
         assert count > 1
 
-    monkeypatch.setattr(pacing, "SLICE_S", 0)
     asyncio.run(run_scan())
 
 

@@ -10,8 +10,8 @@ import pytest
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.errors import AuthorizationPending
-from brokers.embedded.engine.core.amqp.limits import TIME_SLICE_S
 from brokers.embedded.engine.core.client import Outcome
+from brokers.embedded.engine.core.pacing import TIME_SLICE_S
 from brokers.embedded.engine.core.stomp import front_end
 from tests.unit.engine.amqp.recording import RecordingBroker, delivery
 from tests.unit.engine.stomp.client import Client, connected, frame

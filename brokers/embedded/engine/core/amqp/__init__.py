@@ -7,5 +7,5 @@ Terms used in this package:
 - target: the object that publishes to the queues that a route currently resolves to.
 - position: the sequence number of a message in its queue. Unlike a delivery tag, it is the same for all clients.
 - fast path: the handling of ordinary publishes and acks directly in ``scanner``, without decoding the method.
-- time slice: the part of an event loop iteration that client input may use (``limits.TimeSlice``).
+- time slice: the part of an event loop iteration that client input may use (``core.pacing.TimeSlice``).
 """

@@ -289,9 +289,7 @@ class Channel:
         try:
             while self._backlog and self._busy is None and self.state is ChannelState.OPEN:
                 if time_slice.is_over:
-                    time_slice.defer(
-                        partial(self.connection.call_isolated, self.resume), self.connection.user
-                    )
+                    self.connection.defer(self.resume)
                     break
                 kind, payload = self._backlog.popleft()
                 self._account_backlog(-len(payload) - ITEM_OVERHEAD_BYTES)
@@ -426,9 +424,7 @@ class Channel:
         time_slice = self.connection.broker.slice
         while tx.publishes:
             if time_slice.is_over:
-                time_slice.defer(
-                    partial(self.connection.call_isolated, self._send_tx_publishes, tx), self.connection.user
-                )
+                self.connection.defer(partial(self._send_tx_publishes, tx))
                 return
             publish = tx.take()
             self._account_memory(-publish.size)

@@ -25,12 +25,12 @@ from brokers.embedded.engine.core.amqp.frames import (
     method_frame,
     unknown_frame,
 )
-from brokers.embedded.engine.core.amqp.limits import TIME_SLICE_S
 from brokers.embedded.engine.core.amqp.routes import RouteCache
 from brokers.embedded.engine.core.amqp.scanner import scan
 from brokers.embedded.engine.core.client import Counts
 from brokers.embedded.engine.core.histograms import Histogram
 from brokers.embedded.engine.core.metadata.authorization import MqttClient, Principal
+from brokers.embedded.engine.core.pacing import TIME_SLICE_S
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -318,7 +318,7 @@ class Connection:
             return
         self._pending_close = reason
         self.suspend_deliveries()
-        self.broker.slice.run(partial(self.call_isolated, self.close, reason))
+        self.broker.slice.run(partial(self.call_isolated, self.close, reason), vhost=self.vhost)
 
     @property
     def is_close_pending(self) -> bool:
@@ -437,6 +437,7 @@ class Connection:
             self._ignores_input = True
             self._deadline = self.now + self.settings.silent_close_delay
             return
+        time_slice.record(self._input_started_at, "client input", self.vhost)
         if consumed < len(buf) and not self.is_closed:
             self._read_buffer.put_back(buf[consumed:], needed)
 
@@ -543,6 +544,10 @@ class Connection:
 
         return done
 
+    def defer(self, callback: Callable[[], None]) -> None:
+        """Continue this client's work with ``callback`` in a later time slice."""
+        self.broker.slice.defer(partial(self.call_isolated, callback), self.user, self.vhost)
+
     def defer_input(self) -> None:
         """Defer the remaining input to a later event loop iteration, because the time slice is used up."""
         self._is_expensive = self.broker.slice.clock() >= self._input_started_at + TIME_SLICE_S
@@ -552,8 +557,8 @@ class Connection:
         self.is_stalled = True
         # Expensive publishers must not delay other users, nor the same user's connections that do little.
         owner = self.user or crc32(self.source.encode()) % MAX_LOGIN_LANES
-        lane = (owner, self.vhost, self._is_expensive, PUBLISH in self._read_buffer)
-        self.broker.slice.defer(self._resume_after_slice, lane)
+        lane = (owner, self._is_expensive, PUBLISH in self._read_buffer)
+        self.broker.slice.defer(self._resume_after_slice, lane, self.vhost)
 
     def _resume_after_slice(self) -> None:
         self.is_stalled = False

@@ -1,9 +1,8 @@
-"""Node-wide limits on client input: event loop time, memory and publish flow control."""
+"""Node-wide limits on client input: memory and publish flow control."""
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -11,89 +10,6 @@ from brokers.embedded.engine.core.amqp.errors import resource_error
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
-
-TIME_SLICE_S = 0.01
-OVERRUN_S: Final = 0.04
-"""Seconds past the end of a time slice after which no more client work starts in this event loop iteration."""
-MAX_CONNECTIONS_PER_SLICE: Final = 128
-"""A time slice also ends after the input of this many connections.
-
-Most of them get a reply later in the iteration, which costs more than their input and is not part of the slice.
-"""
-
-
-class TimeSlice:
-    """The share of each event loop iteration that all client input may use. ``clock()`` returns seconds.
-
-    A few bytes of input can cause much work, such as routing to thousands of queues or matching thousands of
-    bindings. Work that does not fit in the slice is deferred to the next iteration.
-    """
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.clock = clock
-        self._end: float | None = None
-        self._lanes: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
-        self.deferred_count = 0
-        self.served: set[Connection] = set()
-        """The connections whose input was processed in this time slice."""
-
-    @property
-    def end(self) -> float:
-        """The time at which client input must stop.
-
-        The time slice starts with an event loop iteration's first input.
-        """
-        if self._end is None:
-            self._end = self.clock() + TIME_SLICE_S
-        return self._end
-
-    @property
-    def is_over(self) -> bool:
-        return self.clock() >= self.end or len(self.served) >= MAX_CONNECTIONS_PER_SLICE
-
-    @property
-    def is_overrun(self) -> bool:
-        return self.clock() >= self.end + OVERRUN_S
-
-    def defer(self, callback: Callable[[], None], lane: Hashable = None) -> None:
-        """Call ``callback`` in a later event loop iteration.
-
-        Callbacks with the same ``lane`` key run in order. Lanes are served round-robin, so a long backlog in one
-        lane does not delay the others.
-        """
-        self._lanes.setdefault(lane, deque()).append(callback)
-        self.deferred_count += 1
-
-    def run(self, action: Callable[[], None], lane: Hashable = None) -> None:
-        """Call ``action`` now, or defer it if this event loop iteration has far exceeded its time slice.
-
-        Use this for work that can arrive in bulk.
-        """
-        if self.is_overrun:
-            self.defer(action, lane)
-        else:
-            action()
-
-    def run_deferred(self) -> bool:
-        """Start a new time slice and run deferred callbacks until it ends. Return whether any are still waiting."""
-        self._restart()
-        if not self._lanes:
-            return False
-        for _ in range(self.deferred_count):
-            lane, waiting = self._lanes.popitem(last=False)
-            callback = waiting.popleft()
-            if waiting:
-                self._lanes[lane] = waiting
-            self.deferred_count -= 1
-            callback()
-            if self.is_over:
-                break
-        self._restart()
-        return bool(self._lanes)
-
-    def _restart(self) -> None:
-        self._end = None
-        self.served.clear()
 
 
 class PublishFlowControl:

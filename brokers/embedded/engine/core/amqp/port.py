@@ -15,10 +15,11 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
     from brokers.embedded.engine.core.amqp.consumer import Consumer
     from brokers.embedded.engine.core.amqp.errors import AmqpError
-    from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+    from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
     from brokers.embedded.engine.core.amqp.methods import BasicConsume, BasicGet, Method
     from brokers.embedded.engine.core.client import CompletionCallback, ReplyCallback, Target
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
+    from brokers.embedded.engine.core.pacing import TimeSlice
 
 
 class ClientObserver(Protocol):

@@ -133,7 +133,7 @@ class MqttFrontEnd:
     def _resume_after_replies(self) -> None:
         if self._on_replied is not None:
             resume, self._on_replied = self._on_replied, None
-            self.connection.broker.slice.defer(partial(resume, None), MqttFrontEnd)
+            self.connection.defer(partial(resume, None))
             self.connection.wake()
 
     def _on_pubacks(self, buf: bytes, start: int) -> int:
@@ -206,7 +206,7 @@ class MqttFrontEnd:
         """Return the error of a permission check, or None. Waits for the HTTP backend if necessary."""
         if self.connection.broker.slice.is_overrun:  # A session can have thousands of subscriptions.
             self.connection.wake()
-            yield self.connection.broker.slice.defer
+            yield self.connection.defer
         while True:
             try:
                 check()
@@ -423,9 +423,7 @@ class MqttFrontEnd:
         self._save_waiters.append(then)
         if not self._is_saving:
             self._is_saving = True
-            self.connection.broker.slice.defer(
-                partial(self.connection.call_isolated, self._save_now), MqttFrontEnd
-            )
+            self.connection.defer(self._save_now)
             self.connection.wake()
 
     def _save_now(self) -> None:
@@ -603,7 +601,7 @@ class MqttFrontEnd:
             method = m.BasicConsume(queue=queue, consumer_tag=recipient, arguments={RECIPIENT: recipient})
             yield partial(self.connection.call, method)
             if topics.is_shared(recipient):  # The consumer must start before an UNSUBSCRIBE can cancel it.
-                yield lambda resume: self.connection.broker.slice.defer(partial(resume, None))
+                yield lambda resume: self.connection.defer(partial(resume, None))
 
     def _unsubscribe(self, reader: Reader) -> Steps:
         packet_id = reader.read_packet_id()

@@ -106,7 +106,7 @@ class Deliveries:
                 # A superseded connection has held it too. Only a new connection can recognize it as a repetition.
                 self._next_position, connection = sys.maxsize, self._client.connection
                 reason = "the session's messages were requeued during a failover; connect again"
-                connection.broker.slice.defer(partial(connection.close_soon, reason))
+                connection.defer(partial(connection.close_soon, reason))
                 connection.wake()
                 return
             self._next_position = batch[-1][0] + 1

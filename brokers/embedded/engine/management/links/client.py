@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.engine.core.links.frames import FRAME_MAX, MESSAGE_CHANNEL, FrameReader, Message
 from brokers.embedded.engine.core.links.uri import AmqpUri
-from brokers.embedded.engine.node.pacing import Pacer, Turnstile
+from brokers.embedded.engine.node.pacing import Pacer
 
 REPLY_TIMEOUT_S: Final = 30
 CHUNK_BYTES: Final = 256 << 10
@@ -56,11 +56,10 @@ class Client:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         uri: AmqpUri,
-        turnstile: Turnstile,
         has_memory_alarm: Callable[[], bool] = lambda: False,
     ) -> None:
         self._reader, self._writer, self._sanitize = reader, writer, uri.sanitize
-        self._turnstile, self._has_memory_alarm = turnstile, has_memory_alarm
+        self._has_memory_alarm = has_memory_alarm
         self.uri = uri.redacted
         """The URI without credentials."""
         self.vhost = ""
@@ -200,11 +199,10 @@ class Client:
                 self.on_progress()
 
     async def _read(self) -> None:
-        frames = FrameReader()
+        frames, pacer = FrameReader(), Pacer()
         while await self.may_read.wait() and (data := await self._reader.read(CHUNK_BYTES)):
-            if len(data) > FRAME_MIN_SIZE:
-                await self._turnstile.wait()
-            self._silent_s, pacer = 0.0, Pacer(self._turnstile)
+            self._silent_s = 0.0
+            await pacer.pace()
             for channel, item in frames.feed(data):
                 if isinstance(item, Message):
                     self._reply_wait_s = 0.0  # On a slow network, a reply waits behind the deliveries.

@@ -31,7 +31,6 @@ from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.listeners.broker import CAPABILITIES
 from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
-from brokers.embedded.engine.node.pacing import Turnstile
 from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 from brokers.embedded.engine.resolver import Lookups, connect_first, resolve
 
@@ -47,12 +46,11 @@ class LinkHost(Component):
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener) -> None:
         super().__init__(cluster, messaging)
         self._listener = listener
-        # All links share these, so that the duration of an event loop iteration does not grow with their number.
-        self._reads, self._dials = Turnstile(), Turnstile(DIAL_INTERVAL_S)
+        self._dial_lock = asyncio.Lock()
         self._lookups = Lookups(MAX_DNS_THREADS)
         self._tls_loader = ThreadPoolExecutor(1, "link-tls")  # Snapshots and repairs need the default pool.
         self.metadata, self.local, self.queues = cluster.metadata, cluster.local, messaging.queues
-        self.events = messaging.broker.events
+        self.events, self.scheduler = messaging.broker.events, cluster.scheduler
 
     @property
     def cluster_name(self) -> str:
@@ -91,7 +89,8 @@ class LinkHost(Component):
         if vhost.startswith(CONSOLE_VHOST):
             raise LinkError(f"access to vhost '{vhost}' refused")
         if not uri.is_local:
-            await self._dials.wait()
+            async with self._dial_lock:
+                await asyncio.sleep(DIAL_INTERVAL_S)
         async with asyncio.timeout(
             (int(uri.options.get("connection_timeout", 0)) or CONNECT_TIMEOUT_MS) / 1000
         ):
@@ -112,7 +111,7 @@ class LinkHost(Component):
     async def _open_local(self, uri: AmqpUri, owner: str | None, properties: Table) -> Client:
         """Connect through a socket pair, so that the node serves, limits and lists the link like any client."""
         ours, theirs = socket.socketpair()
-        client = Client(*await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES), uri, self._reads)
+        client = Client(*await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES), uri)
         admission = self._listener.limiter.admit("127.0.0.1", client.abort)
         try:
             if admission is None:
@@ -155,7 +154,7 @@ class LinkHost(Component):
                 raise LinkError(
                     "only an administrator's link can log in as a user that is limited to loopback"
                 )
-        return Client(reader, writer, uri, self._reads, lambda: "memory" in self._broker.flow.alarm)
+        return Client(reader, writer, uri, lambda: "memory" in self._broker.flow.alarm)
 
 
 def _build_login(uri: AmqpUri, properties: Table) -> m.ConnectionStartOk:

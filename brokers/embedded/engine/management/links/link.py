@@ -27,6 +27,7 @@ from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.management.links.client import Client, LinkError, describe_error
 from brokers.embedded.engine.management.links.host import LinkHost
+from brokers.embedded.engine.node.pacing import Lane, current_lane
 
 MAX_PREFETCH: Final = 10_000
 MAX_UNACKED_BYTES: Final = 16 << 20
@@ -259,6 +260,7 @@ class Link(ABC):
         self, end: str, uris: Sequence[AmqpUri], serve: Callable[[AmqpUri], Awaitable[None]]
     ) -> None:
         """Serve one end through each of its URIs in turn, with the reconnect delay after each round."""
+        current_lane.set(Lane(self.host.scheduler, Link, self.vhost))
         for attempt, uri in enumerate(cycle(uris), 1):
             try:
                 await serve(uri)

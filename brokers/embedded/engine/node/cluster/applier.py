@@ -104,7 +104,9 @@ class Applier:
             if event.reason is events.Reason.NODE_GONE:
                 self._broker.topology.close_owner(event.info)
             # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
-            self._broker.slice.run(partial(self._lifecycle.queue_deleted, event.info, event.reason))
+            self._broker.slice.run(
+                partial(self._lifecycle.queue_deleted, event.info, event.reason), vhost=event.info.vhost
+            )
         elif isinstance(event, events.NodeChanged):
             self._machines.on_nodes_changed()
             self._check_replaced(event.node)

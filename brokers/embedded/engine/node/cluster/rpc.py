@@ -35,6 +35,7 @@ from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.node.cluster.internal_vhost import check_call
 from brokers.embedded.engine.node.cluster.peers import JSON, Peers
 from brokers.embedded.engine.node.listeners.requests import OutcomeUnknownError, Request
+from brokers.embedded.engine.node.pacing import Lane, current_lane
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
@@ -75,8 +76,10 @@ class RpcDispatcher:
         directory: ClusterDirectory,
         peers: Peers,
         lease: TopologyLease,
+        scheduler: Scheduler,
         run_with_token: Callable[[str, Params, Method], Awaitable[object]],
     ) -> None:
+        self._scheduler = scheduler
         self._run_with_token = run_with_token
         self._metadata = metadata
         self._local = local
@@ -103,6 +106,13 @@ class RpcDispatcher:
         actor = params.get("actor")
         user = actor.get("user") if isinstance(actor, dict) else None
         calling_user.set(user if isinstance(user, str) else "")
+        vhost = params.get("vhost")
+        outer_lane = current_lane.get()
+        current_lane.set(
+            Lane(
+                self._scheduler, (RpcDispatcher, calling_user.get()), vhost if isinstance(vhost, str) else ""
+            )
+        )
         try:
             if protocol.CONSOLE_TOKEN in params:
                 return await self._run_with_token(method, params, handler)
@@ -111,6 +121,8 @@ class RpcDispatcher:
             raise to_control_error(error, protocol.BAD_PARAMS) from error
         except UnreadableRecord as error:
             raise protocol.conflict(str(error)) from error
+        finally:
+            current_lane.set(outer_lane)
 
     def _check_writable(self, command: type[api.Command[Any]], params: Params) -> None:
         """Raise ControlError ``conflict`` for a change in a virtual host that only the other site may change."""

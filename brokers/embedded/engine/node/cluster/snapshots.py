@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
 from brokers.embedded.engine.core.metadata.snapshot import dump_in_parts
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.replication import Replication
@@ -43,8 +44,6 @@ INDEX_MEMORY_FRACTION = 1 / 8
 INDEX_COUNT_INTERVAL_S = 1.0
 RELOCATE_ABOVE_BYTES = 64 << 20
 """If a few old messages pin more than this much of a queue's log, those messages are relocated."""
-TIME_SLICE_S = 0.002
-"""Approximate time limit of one check."""
 
 
 class Snapshots:
@@ -91,7 +90,7 @@ class Snapshots:
             if self._segment:
                 self._segment_started_at = now
             self._segment = segment
-        pending, deadline = self._queues.unsnapshotted, time.monotonic() + TIME_SLICE_S
+        pending, deadline = self._queues.unsnapshotted, time.monotonic() + STEP_S
         while pending:
             group, since = next(iter(pending.items()))
             if since >= self._segment_started_at and now - since < (
@@ -121,7 +120,7 @@ class Snapshots:
                 return
             self._metadata_snapshot = self._metadata_index
             self._metadata_dump = self._metadata_index, dump_in_parts(self._metadata.state), bytearray()
-        (index, parts, data), deadline = self._metadata_dump, time.monotonic() + TIME_SLICE_S
+        (index, parts, data), deadline = self._metadata_dump, time.monotonic() + STEP_S
         for part in parts:
             data += part
             if time.monotonic() >= deadline:

@@ -164,7 +164,7 @@ class AmqpSocket(asyncio.Protocol):
         self._is_release_scheduled = True
         self._admission.release()
         # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
-        self._broker.slice.run(self._release)
+        self._broker.slice.run(self._release, vhost=self.connection.vhost)
 
     def _release(self) -> None:
         self.connection.call_isolated(self.connection.on_socket_closed)

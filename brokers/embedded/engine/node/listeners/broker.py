@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection, ConnectionState
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl, TimeSlice
+from brokers.embedded.engine.core.amqp.limits import InputMemory, PublishFlowControl
 from brokers.embedded.engine.core.client import CompletionCallback
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.accounts import Account
@@ -28,6 +28,7 @@ from brokers.embedded.engine.core.metadata.events import (
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.routing.traffic import PublishTraffic
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService

@@ -15,13 +15,13 @@ from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, EVENT_EXCHANGE, Exchange, QueueInfo
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.listeners.event_headers import (
     ACTOR,

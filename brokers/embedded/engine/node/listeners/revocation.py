@@ -14,7 +14,6 @@ from typing import Any
 from brokers.embedded.engine.core.amqp.assembly import accept_header
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO, Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.client import (
@@ -30,6 +29,7 @@ from brokers.embedded.engine.core.metadata.handlers.names import (
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.router import sender_routes
 
@@ -70,7 +70,8 @@ class Revocation:
         elif connection.is_running and not _has_remote_permissions(connection):
             self._reviews[connection] = False
             self._slice.run(
-                partial(connection.call_isolated, self._continue_review, connection, self._steps(connection))
+                partial(connection.call_isolated, self._continue_review, connection, self._steps(connection)),
+                vhost=connection.vhost,
             )
 
     def admit_delivery(self, consumer: ClientConsumer) -> bool:
@@ -130,7 +131,9 @@ class Revocation:
         for _ in steps:
             if self._slice.is_over:
                 self._slice.defer(
-                    partial(connection.call_isolated, self._continue_review, connection, steps), self
+                    partial(connection.call_isolated, self._continue_review, connection, steps),
+                    self,
+                    connection.vhost,
                 )
                 return
         if self._reviews.pop(connection, False):

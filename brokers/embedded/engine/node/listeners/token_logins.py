@@ -12,7 +12,6 @@ from typing import Any, Final
 import jwt
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.limits import TimeSlice
 from brokers.embedded.engine.core.client import (
     ClientConnection,
     CompletionCallback,
@@ -20,6 +19,7 @@ from brokers.embedded.engine.core.client import (
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.listeners.oauth_settings import MAX_TOKEN_BYTES, OAuthSettings
 from brokers.embedded.engine.node.listeners.signing_keys import SigningKey, SigningKeys
 from brokers.embedded.engine.safe_log import unauthenticated_log

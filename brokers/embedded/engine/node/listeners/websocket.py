@@ -119,7 +119,9 @@ class WebSocketClient(AmqpSocket):
 
     def _schedule_decoding(self) -> None:
         self._has_undecoded_input = True
-        self._broker.slice.run(partial(self.connection.call_isolated, self._decode), WebSocketClient)
+        self._broker.slice.run(
+            partial(self.connection.call_isolated, self._decode), WebSocketClient, self.connection.vhost
+        )
 
     def _decode(self) -> None:
         """Pass payloads on as they arrive. Both protocols are byte streams, so no message is reassembled."""

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +18,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, packets
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, swap_separators
+from brokers.embedded.engine.core.pacing import STEP_S, FairQueue
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 SCAN_INTERVAL_MS = 60_000
 """All sessions are checked at this interval, which finds adopted ones and those that expire soon."""
-TIME_SLICE_S: Final = 0.005
 RETRY_INTERVAL_MS: Final = 1000
 
 ClientKey = tuple[str, str]
@@ -61,21 +60,21 @@ class SessionExpiry:
         self._live_boots: set[str] = set()
         """The prefixes of the connection IDs of live nodes. Empty unless this node has the duties."""
         self._scan_at = 0
-        self._unchecked: deque[ClientKey] = deque()
+        self._unchecked: FairQueue[ClientKey] = FairQueue()
+        self._scan: Iterator[ClientKey] = iter(())
         self._deadlines: list[tuple[int, ClientKey]] = []
         self._busy: set[tuple[ClientKey, bool]] = set()
         """The clients whose session (False) or will (True) has work in progress."""
         cluster.scheduler.on_tick(Phase.MAINTENANCE, self._tick)
 
     def check_soon(self, vhost: str, client_ids: Iterable[str]) -> None:
-        if self._live_boots:
-            self._unchecked.extendleft((vhost, client_id) for client_id in client_ids)
+        for client_id in client_ids if self._live_boots else ():
+            self._unchecked.append((vhost, client_id), vhost)
 
     def _tick(self) -> None:
         cluster, state = self._cluster, self._cluster.metadata.state
         if not (cluster.replication.multi.is_leader(METADATA_GROUP) and cluster.guard.is_active()):
-            self._live_boots = set()
-            self._unchecked.clear()
+            self._live_boots, self._unchecked, self._scan = set(), FairQueue(), iter(())
             return
         if not cluster.lease.is_valid():
             return
@@ -85,17 +84,17 @@ class SessionExpiry:
         }
         if boots != self._live_boots or now >= self._scan_at:
             self._live_boots, self._scan_at, self._deadlines = boots, now + SCAN_INTERVAL_MS, []
-            self._unchecked = deque(
+            self._scan = (
                 (name, client_id)
-                for name, vhost in state.vhosts.items()
+                for name, vhost in list(state.vhosts.items())
                 for client_id in vhost.mqtt.get_client_ids()
             )
-        deadline = cluster.scheduler.now() + TIME_SLICE_S
+        deadline = cluster.scheduler.now() + STEP_S
         while cluster.scheduler.now() < deadline:
             if self._deadlines and self._deadlines[0][0] <= now:
                 self._check(heappop(self._deadlines)[1], now)
-            elif self._unchecked:
-                self._check(self._unchecked.popleft(), now)
+            elif key := self._unchecked.pop() if self._unchecked.count else next(self._scan, None):
+                self._check(key, now)
             else:
                 return
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.metadata.mqtt import get_client_id, is_persistent
 from brokers.embedded.engine.core.mqtt import topics
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.recipients import encode_recipient
 from brokers.embedded.engine.node.scheduler import Phase
 
@@ -23,7 +23,6 @@ ENDED_DELAY_S = 3.0
 UNKNOWN_DELAY_S = 86_400.0
 """For a recipient whose end this node has missed. A restore adds the messages long before the subscriptions."""
 SWEEP_INTERVAL_S = 60.0
-MAX_RECIPIENTS_PER_TICK = 256
 
 
 class Orphans:
@@ -46,11 +45,12 @@ class Orphans:
         if not (self._lease.is_valid() and self._metadata.state.site.is_writable):
             return
         now = self._scheduler.now()
-        for _ in range(min(len(self._ended), MAX_RECIPIENTS_PER_TICK)):
-            if self._ended[0][0] > now:
-                break
+        while self._ended and self._ended[0][0] <= now and self._scheduler.now() < now + STEP_S:
             self._discard(*self._ended.popleft()[1:])
-        if not list(islice(self._sweep, MAX_RECIPIENTS_PER_TICK)) and now >= self._sweep_at:
+        for _ in self._sweep:
+            if self._scheduler.now() >= now + STEP_S:
+                return
+        if now >= self._sweep_at:
             self._sweep, self._sweep_at = self._find_unknown(now), now + SWEEP_INTERVAL_S
 
     def _find_replica(self, vhost: VHost, name: str) -> QueueReplica | None:

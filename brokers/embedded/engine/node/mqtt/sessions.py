@@ -157,7 +157,9 @@ class MqttSessions:
 
         def on_declared(reply: object) -> None:
             for waiter in self._declarations.pop((vhost, name)):
-                self._broker.slice.run(partial(waiter, reply if isinstance(reply, AmqpError) else None))
+                self._broker.slice.run(
+                    partial(waiter, reply if isinstance(reply, AmqpError) else None), vhost=vhost
+                )
 
         if len(waiters) == 1:
             method = QueueDeclare(
@@ -182,7 +184,7 @@ class MqttSessions:
             if now < deadline and self._has_due_wills(vhost, client_id):
                 self._will_waiters.append(waiter)
             else:
-                self._broker.slice.run(partial(done, None))
+                self._broker.slice.run(partial(done, None), vhost=vhost)
 
     def copy_retained(
         self, vhost: str, subscriptions: Sequence[Subscription], done: Callable[[int | AmqpError], None]

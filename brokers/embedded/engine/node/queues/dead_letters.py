@@ -20,6 +20,7 @@ from brokers.embedded.engine.core.messages.dead_lettering import (
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
@@ -33,8 +34,6 @@ from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 
 RETRY_DELAY_MS = 1_000
 """Delay before a rejected or unroutable dead letter is retried, if the queue's strategy requires a retry."""
-TIME_SLICE_S = 0.005
-"""Maximum time that one event loop iteration spends on the dead letters of a queue."""
 
 _log = logging.getLogger(__name__)
 
@@ -60,14 +59,14 @@ class DeadLettering:
         self._backoff = OverBudgetBackoff()
 
     def send(self, leader: QueueLeader) -> None:
-        """Publish the leader's pending dead letters for up to ``TIME_SLICE_S``."""
+        """Publish the leader's pending dead letters for up to ``STEP_S``."""
         info = self._metadata.state.by_group.get(leader.group)
         if info is None:
             return
         publisher = self._publishers.get(leader.group)
         if publisher is None or publisher.leader is not leader:
             publisher = self._publishers[leader.group] = DeadLetterPublisher(leader, self._mark, self._guard)
-        deadline = monotonic() + TIME_SLICE_S
+        deadline = monotonic() + STEP_S
         for message in leader.limits.take_dead_letters():
             self._publish(publisher, info, leader.limits.settings, message)
             if monotonic() >= deadline:

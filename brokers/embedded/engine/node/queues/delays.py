@@ -21,6 +21,7 @@ from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import SettleOutcome, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
@@ -44,8 +45,6 @@ MIN_SCHEDULE_SIZE = 1000
 """Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
 MAX_IN_FLIGHT = 2_000
 """Maximum number of released but uncommitted messages per exchange."""
-TIME_SLICE_S = 0.005
-"""Maximum time that one tick spends on all delayed exchanges together."""
 CONTINUE_DELAY_S = 0.005
 """Delay before the next slice if work remains."""
 RETRY_DELAY_MS = 1_000
@@ -286,7 +285,7 @@ class Delays:
     def tick(self) -> None:
         """Release the due messages of the exchanges that this node leads. Called on every tick."""
         has_more = False
-        deadline = self._loop.time() + TIME_SLICE_S
+        deadline = self._loop.time() + STEP_S
         share = self._max_scheduled // max(1, len(self._releasers))
         schedule_size = min(MAX_SCHEDULE_SIZE, max(MIN_SCHEDULE_SIZE, share))
         for group in list(self._releasers):

@@ -102,8 +102,7 @@ class QueueLifecycle:
             self._queues.invalidate_settings(info.group)
             if info.group not in self._reconfiguring:
                 self._reconfiguring.add(info.group)
-                # Slow patterns in one virtual host must not delay the queues of another.
-                self._broker.slice.run(partial(self._reconfigure, info.group), lane=(self, info.vhost))
+                self._broker.slice.run(partial(self._reconfigure, info.group), self, info.vhost)
 
     def _reconfigure(self, group: int) -> None:
         self._reconfiguring.remove(group)

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.client import ClientConsumer
@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST, Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
+from brokers.embedded.engine.core.pacing import STEP_S, WorkList
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
 from brokers.embedded.engine.core.queue.entries import EntryLost
@@ -58,13 +59,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterLayer
     from brokers.embedded.engine.node.listeners.revocation import Revocation
 
-TIME_SLICE_S = 0.005
-"""Time limit for each kind of work per loop iteration, because one message may be routed to thousands of queues."""
 
 _LEADER_MESSAGES: Final = frozenset(QueueLeader.handlers)
 _log = logging.getLogger(__name__)
-
-Item = TypeVar("Item")
 
 
 class QueueObserver(Protocol):
@@ -142,15 +139,21 @@ class Queues:
         """The value of ``MultiRaft.suspicion_count`` in this event loop iteration."""
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
-        self._inbox: deque[tuple[int, m.Message]] = deque()
+        self._inbox: WorkList[tuple[int, m.Message]] = WorkList(
+            monotonic, lambda item: self._vhost_of(item[1].group)
+        )
         self._loopback = Loopback()
         """Large publish batches for local leaders, and the messages that must follow them."""
         self._is_loopback_busy = False
         # The rest are work lists, so that no turn or tick has to scan all queues.
-        self._dirty_links: deque[QueueLink] = deque()
+        self._dirty_links: WorkList[QueueLink] = WorkList(monotonic, lambda link: self._vhost_of(link.group))
         self._links_with_delayed_acks: list[QueueLink] = []
-        self._links_with_held_deliveries: deque[QueueLink] = deque()
-        self._dirty_replicas: deque[QueueReplica] = deque()
+        self._links_with_held_deliveries: WorkList[QueueLink] = WorkList(
+            monotonic, lambda link: self._vhost_of(link.group)
+        )
+        self._dirty_replicas: WorkList[QueueReplica] = WorkList(
+            monotonic, lambda replica: self._vhost_of(replica.group)
+        )
         self._deferred_hellos: set[int] = set()
         """New exclusive queues on this node that have not been announced to the peers yet."""
         self._awaiting_metadata: set[int] = set()
@@ -184,6 +187,10 @@ class Queues:
         """Return the term of the queue's latest leader that announced itself, or 0."""
         record = self._records.get(group)
         return 0 if record is None else record.term
+
+    def _vhost_of(self, group: int) -> str:
+        record = self._records.get(group)
+        return "" if record is None else record.vhost
 
     def policies_of(self, group: int) -> PolicyNames:
         record = self._records.get(group)
@@ -229,11 +236,11 @@ class Queues:
 
         Called on every tick.
         """
-        for link in _take_for_slice(self._links_with_held_deliveries):
+        for link in self._links_with_held_deliveries.take():
             with QueueFaultGuard(link.group, self._on_link_fault):
                 link.resume_deliveries()
             if link.held_messages:
-                self._links_with_held_deliveries.append(link)
+                self._links_with_held_deliveries.items.append(link)
 
     def release_acks(self) -> None:
         """Send the acks that the links have delayed. Called on every tick."""
@@ -243,7 +250,7 @@ class Queues:
 
     def schedule_flush(self, link: QueueLink) -> None:
         """Send the link's pending client requests to the queue's leader in the next event loop iteration."""
-        self._dirty_links.append(link)
+        self._dirty_links.items.append(link)
         self._wake()
 
     def send(self, node: int, message: m.Message) -> None:
@@ -263,7 +270,7 @@ class Queues:
             self._loopback.put(encode(message), message.group)
             self._is_loopback_busy = True
         else:
-            self._inbox.append((self._me, message))
+            self._inbox.items.append((self._me, message))
         self._wake()
 
     def receive(self, node: int, frame: bytes, rest: bytes) -> None:
@@ -317,7 +324,7 @@ class Queues:
             except Exception as error:
                 report_queue_fault(group, error, self._on_link_fault)
             if link.held_messages and not was_holding:
-                self._links_with_held_deliveries.append(link)
+                self._links_with_held_deliveries.items.append(link)
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
             self.send(node, m.Resumed(group, message.term))
@@ -371,8 +378,9 @@ class Queues:
     def announce(self, info: QueueInfo) -> None:
         """Register a new queue. The leader of a transient queue is known at once: it is the node that stores it."""
         self.changed_groups.add(info.group)
+        record = self._records[info.group]
+        record.vhost = info.vhost
         if info.home is not None and info.home != self._me:
-            record = self._records[info.group]
             if not record.leader:
                 record.is_unannounced = True
             record.leader, record.term = info.home, 1
@@ -485,7 +493,7 @@ class Queues:
         self.stale_stats.add(replica.group)
         if not replica.dirty:
             replica.dirty = True
-            self._dirty_replicas.append(replica)
+            self._dirty_replicas.items.append(replica)
             self._wake()
 
     def _start_leader(self, replica: QueueReplica, term: int) -> None:
@@ -668,7 +676,7 @@ class Queues:
         A message from ``basic.get`` with no-ack is removed from its queue in the next iteration, so the client
         receives it before Raft starts working on the removal.
         """
-        for link in _take_for_slice(self._dirty_links):
+        for link in self._dirty_links.take():
             try:
                 link.flush()
             except Exception as error:
@@ -693,7 +701,7 @@ class Queues:
     def dispatch_local(self) -> None:
         """Pass on the messages between this node's links and its own leaders, for one time slice."""
         if self._inbox:
-            for node, message in _take_for_slice(self._inbox):
+            for node, message in self._inbox.take():
                 self._dispatch(node, message)
 
     def turn(self) -> bool:
@@ -715,10 +723,10 @@ class Queues:
 
     def _run_leaders(self) -> None:
         self._suspicion_count = self._replication.suspicion_count()
-        now = self.clock()
-        for replica in _take_for_slice(self._dirty_replicas):
+        now, started_at = self.clock(), monotonic()
+        for replica in self._dirty_replicas.take():
             replica.dirty = False
-            self._slice_deadline = monotonic() + TIME_SLICE_S
+            self._slice_deadline = started_at + STEP_S
             try:
                 self._run_leader(replica, now)
                 if (
@@ -730,6 +738,7 @@ class Queues:
                     self.schedule_leader(replica)
             except Exception as error:
                 report_queue_fault(replica.group, error, self._on_fault)
+            started_at = self._scheduler.slice.record(started_at, "a queue", self._vhost_of(replica.group))
 
     def _pump(self, replica: QueueReplica, leader: QueueLeader, now: int) -> bool:
         """Let a leader deliver messages and publish dead letters. Return whether work remains."""
@@ -922,17 +931,3 @@ def _needs_promotion(site: Site, info: QueueInfo, state: QueueState) -> bool:
         return True
     is_inherited = info.group < site.first_own_group and is_replicated(info)
     return is_inherited and (state.promotion is None or state.promotion.epoch < site.epoch)
-
-
-def _take_for_slice(items: deque[Item]) -> Iterable[Item]:
-    """Pop the items that are queued now, for up to ``TIME_SLICE_S``. Always pop at least one, if there is any."""
-    if len(items) > 1:
-        return _pop_until(items, monotonic() + TIME_SLICE_S)
-    return (items.popleft(),) if items else ()
-
-
-def _pop_until(items: deque[Item], deadline: float) -> Iterator[Item]:
-    for _ in range(len(items)):
-        yield items.popleft()
-        if monotonic() >= deadline:
-            return

@@ -18,6 +18,8 @@ class QueueRecord:
     A record can exist before the queue's metadata does, because a leader's ``Hello`` can arrive first.
     """
 
+    vhost: str = ""
+    """The virtual host that is charged for the queue's work. Unlike the metadata, it lasts until the removal."""
     leader: int = 0
     """The node of the latest leader that announced itself, or 0."""
     term: int = 0
