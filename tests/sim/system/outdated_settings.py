@@ -76,6 +76,8 @@ async def run(world: World, scenario: str) -> None:
         vars(released.broker.slice).pop("run", None)
     for action in withheld:
         action()
+    for released in world.nodes.values():
+        released.applier.on_metadata_applied()
     await world.until(world.is_ready, "all nodes are back")
     await asyncio.sleep(2)
     count = await (await connect(other)).declare("orders", {})

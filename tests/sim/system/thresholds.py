@@ -30,6 +30,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "Settings.max_concurrent_elections": (128, 2),
         "APPLY_BATCH_BYTES": (64 * KIB, 1, KIB),
         "RELEASE_BATCH_SIZE": (32, 1),
+        "STEP_S": (0.005, 0.0),
     },
     "node.cluster.snapshots": {
         "METADATA_SNAPSHOT_ENTRIES": (16, 1, 3, 5, 8, 1024),
@@ -40,6 +41,8 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MERGE_SEGMENT_COUNT": (8, 2),
         "RETAIN_UNREAD_S": (600.0, 0.5, 3.0),
     },
+    "node.cluster.metadata_service": {"MAX_IN_FLIGHT": (64, 1, 2)},
+    "core.metadata.budget": {"MAX_REMOVED_BYTES": (128 * KIB, 1, 1, KIB)},
     "core.queue.retention": {
         "MARK_INTERVAL_BYTES": (16 * KIB, KIB),
         "MARK_INTERVAL_MS": (1000, 100),
@@ -59,6 +62,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MAX_CACHED_RECIPIENTS": (16_384, 0),
     },
     "core.queue.recipients": {"MAX_STEP_MESSAGES": (1024, 1, 3)},
+    "core.mqtt.client": {"MAX_FILTERS_PER_CHANGE": (64, 1)},
     "core.mqtt.deliveries": {"SESSION_PACKET_IDS": (0x7FFF, 3, 7, 31)},
     "node.mqtt.sessions": {"MAX_COMMAND_WEIGHT": (256, 1, 3)},
     "node.mqtt.expiry": {"SCAN_INTERVAL_MS": (60_000, 700)},

@@ -54,9 +54,9 @@ class ArchiveApi(ManagementApi):
             for group, replica in replicas.items()
             if replica.leader is not None
         ]
-        if multi.is_leader(METADATA_GROUP) and multi.has_applied_own_term(METADATA_GROUP):
-            status = multi.status(METADATA_GROUP)
-            heads.append((METADATA_GROUP, status.term, status.applied, 0))
+        if multi.is_leader(METADATA_GROUP) and self._replication.has_applied_own_term(METADATA_GROUP):
+            applied = self._replication.last_applied(METADATA_GROUP)
+            heads.append((METADATA_GROUP, multi.status(METADATA_GROUP).term, applied, 0))
         return {
             "boot": str(self._local.boot),
             "heads": heads,
@@ -64,7 +64,7 @@ class ArchiveApi(ManagementApi):
         }
 
     async def do_archive_topology(self, command: api.ArchiveTopology) -> api.ArchivedTopology:
-        index = self._replication.multi.status(METADATA_GROUP).applied
+        index = self._replication.last_applied(METADATA_GROUP)
         state = self._state
         definitions = export(state)
         arguments = {(row["vhost"], row["name"]): row["arguments"] for row in definitions["queues"]}

@@ -6,6 +6,7 @@ therefore have the subscriptions, and a session without a record is *adopted* fr
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
@@ -29,6 +30,7 @@ EXCHANGE_BYTES: Final = 100
 _SESSION, _FILTER, _OPTIONS, _IDENTIFIER = "x-mqtt-session", "x-mqtt-filter", "x-mqtt-options", "x-mqtt-id"
 _PERSISTENT_SEPARATOR, _TRANSIENT_SEPARATOR = "#", "~"
 _TOKEN_LENGTH: Final = 8
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def create_session_id(client_id: str, token: str, *, is_persistent: bool) -> str:
@@ -93,7 +95,7 @@ class Subscription(NamedTuple):
                 is_valid = (
                     0 <= options < 1 << 4
                     and 0 <= identifier < 1 << 28
-                    and not any("\ud800" <= character <= "\udfff" for character in session_id + topic_filter)
+                    and not _SURROGATE.search(session_id + topic_filter)
                     and is_valid_filter(topic_filter)
                     and subscription.to_binding(binding.vhost).key == binding.key
                 )
@@ -151,6 +153,8 @@ class Session(Struct, frozen=True, array_like=True, gc=False):
     """Distinguishes the generations of QoS 2 messages, which start from 0 again after an adoption."""
     will: Will | None = None
     exchanges: Exchanges = NO_EXCHANGES
+    is_ended: bool = False
+    """True while the subscriptions of an ended session are being removed. It can never be resumed."""
 
     @property
     def size(self) -> int:
@@ -159,6 +163,8 @@ class Session(Struct, frozen=True, array_like=True, gc=False):
     @property
     def expires_at(self) -> int | None:
         """The time (ms) at which the session ends, or None while it is connected or if it never expires."""
+        if self.is_ended:
+            return 0
         if self.is_connected or self.expiry_s == NEVER_EXPIRES:
             return None
         return self.changed_at + 1000 * self.expiry_s
@@ -183,7 +189,7 @@ class MqttState:
         self.recipients: dict[str, int] = {}
         """The number of subscriptions of each recipient."""
         self._by_binding: dict[BindingKey, Subscription] = {}
-        """Avoids parsing the bindings again. Those of all clients of a lost node are removed in one step."""
+        """Avoids parsing the bindings again."""
 
     def find(self, client_id: str) -> Session | None:
         """Return a client's session, even if only its subscriptions are known."""

@@ -193,6 +193,15 @@ class MetadataState:
                 events += self.remove_queue(queue, reason)
         return events
 
+    def remove_vhost(self, vhost: VHost) -> list[Event]:
+        """Remove a virtual host. Its own indexes go with it, so its bindings need not be removed one by one."""
+        queues = (*vhost.queues.values(), *vhost.delay_queues.values())
+        for queue in queues:
+            self.relocated_groups.discard(queue.group)
+            self._unindex(queue)
+        del self.vhosts[vhost.name]
+        return [QueueDeleted(queue, Reason.VHOST_DELETED) for queue in queues]
+
     def remove_delay_queues(self, vhost: VHost, removed: Iterable[Definition]) -> list[Event]:
         """Remove the internal queues of any delayed exchanges among ``removed``."""
         exchanges = (item.name for item in removed if isinstance(item, Exchange))
@@ -200,12 +209,12 @@ class MetadataState:
             [vhost.delay_queues[name] for name in exchanges if name in vhost.delay_queues]
         )
 
-    def close_connection(self, connection: str) -> list[Event]:
-        """Remove the connection's exclusive queues and record it as closed."""
+    def close_connection(self, connection: str) -> list[QueueInfo]:
+        """Record a connection as closed. Return its exclusive queues, which the caller must remove."""
         self.closed_connections[connection] = None
         while len(self.closed_connections) > MAX_CLOSED_CONNECTIONS:
             del self.closed_connections[next(iter(self.closed_connections))]
-        return self.remove_queues(self.queues_of_connection(connection), Reason.CONNECTION_CLOSED)
+        return self.queues_of_connection(connection)
 
     def _index(self, queue: QueueInfo) -> None:
         self.by_group[queue.group] = queue

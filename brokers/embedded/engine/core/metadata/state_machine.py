@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.metadata.authorization import (
     can_open_vhost,
     user_name,
 )
+from brokers.embedded.engine.core.metadata.budget import RemovalBudget
 from brokers.embedded.engine.core.metadata.changes import CHANGES, Change, is_replicated_change
 from brokers.embedded.engine.core.metadata.changes.mqtt import end_unbound_sessions
 from brokers.embedded.engine.core.metadata.commands import Command
@@ -103,7 +104,7 @@ class Metadata:
             return Result(errors.precondition_failed(self.state.site.refusal()))
         try:
             value, events = change(self.state, command)
-            events += end_unbound_sessions(self.state, events)
+            events += end_unbound_sessions(self.state, events, RemovalBudget(command))
         except AmqpError as error:
             return Result(error)
         except ValueError as error:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 MAX_CLIENT_ID_BYTES: Final = 233
 """The queue name in a client's permissions then has at most 255 bytes."""
 MAX_FILTERS_PER_PACKET: Final = 1024
+MAX_FILTERS_PER_CHANGE = 64
+"""More filters are committed in several steps, because each node applies a change without interruption."""
 MAX_PENDING_REPLIES = 32_768
 """Input waits while this many acknowledgements wait for a queue or for the session's record."""
 MAX_SHARED_QOS: Final = 1
@@ -277,8 +279,7 @@ class MqttFrontEnd:
             refusal = yield from self._authorize(partial(self._check_subscription, subscription))
             if refusal is not None:
                 refused[subscription.topic_filter] = None
-        if refused:
-            yield partial(service.submit, changes.Subscribe(*self._scope, (), list(refused)))
+        yield from self._remove_filters(list(refused))
 
         self.session_id, self.is_persistent = session.id, state.is_persistent(session.id)
         self.publishes = Publishes(self, session, is_resumed=session.id != new_id)
@@ -545,18 +546,21 @@ class MqttFrontEnd:
         self.deliveries.is_held = True
         filters = [subscription.topic_filter for subscription in added]
         self._pending = pending = PendingSubscribe(service.pending_subscribes, vhost, filters)
+        committed = 0
         try:
             for queue in dict.fromkeys(subscription.queue for subscription in added):
                 yield partial(service.declare_queue, vhost, queue)
-            if added:
-                yield partial(service.submit, changes.Subscribe(*self._scope, added))
+            while part := added[committed : committed + MAX_FILTERS_PER_CHANGE]:
+                yield partial(service.submit, changes.Subscribe(*self._scope, part))
+                committed += len(part)
         except AmqpError as error:
             if error.code != Reply.PRECONDITION_FAILED:
                 raise
-            reasons = [
-                reason if reason >= Reason.UNSPECIFIED_ERROR else Reason.QUOTA_EXCEEDED for reason in reasons
-            ]
-            added = with_retained = []
+            granted = [index for index, reason in enumerate(reasons) if reason < Reason.UNSPECIFIED_ERROR]
+            for index in granted[committed:]:
+                reasons[index] = Reason.QUOTA_EXCEEDED
+            del added[committed:]
+            with_retained = [*filter(set(added).__contains__, with_retained)]
         pending.finish()
         self._pending = None
         for subscription in added:  # A review of the connection's permissions may have run before the commit.
@@ -609,13 +613,18 @@ class MqttFrontEnd:
             reader.read_properties(())
         filters = [topic_filter for topic_filter, _ in self._read_filters(reader, has_options=False)]
         known = self.vhost.mqtt.get_subscriptions(self.session_id)
-        yield partial(self.service.submit, changes.Subscribe(*self._scope, (), filters))
+        yield from self._remove_filters(filters)
         for topic_filter in filters:
             if topics.is_shared(topic_filter) and topic_filter in self.connection.channel.consumers:
                 yield partial(self.connection.call, m.BasicCancel(topic_filter))
                 self.deliveries.shared_subscriptions.pop(topic_filter, None)
         reasons = [Reason.SUCCESS if name in known else Reason.NO_SUBSCRIPTION_EXISTED for name in filters]
         self._write_reasons(packets.UNSUBACK, packet_id, reasons if self.is_v5 else [])
+
+    def _remove_filters(self, filters: Sequence[str]) -> Steps:
+        for start in range(0, len(filters), MAX_FILTERS_PER_CHANGE):
+            part = filters[start : start + MAX_FILTERS_PER_CHANGE]
+            yield partial(self.service.submit, changes.Subscribe(*self._scope, (), part))
 
     def _write_reasons(self, first_byte: int, packet_id: int, reasons: Sequence[int]) -> None:
         self.connection.write(

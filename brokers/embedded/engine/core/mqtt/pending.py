@@ -7,10 +7,19 @@ connection's SUBACK. A message that matches such a subscription therefore waits 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from brokers.embedded.engine.core.mqtt.topics import to_binding_key
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
+
+MAX_WORDS: Final = 8
+"""Longer keys end with a wildcard instead, which bounds the size of the trie. A false match only waits."""
+
+
+def _to_short_key(topic_filter: str) -> str:
+    words = to_binding_key(topic_filter).split(".", MAX_WORDS)
+    return ".".join(words if len(words) <= MAX_WORDS else (*words[:MAX_WORDS], "#"))
 
 
 class PendingSubscribe:
@@ -20,7 +29,7 @@ class PendingSubscribe:
         self, tries: dict[str, TopicTrie[PendingSubscribe]], vhost: str, filters: Iterable[str]
     ) -> None:
         self._tries, self._vhost = tries, vhost
-        self._keys = [*map(to_binding_key, filters)]
+        self._keys = [*map(_to_short_key, filters)]
         self.waiters: list[Callable[[], None]] = []
         for key in self._keys:
             tries.setdefault(vhost, TopicTrie()).add(key, self)

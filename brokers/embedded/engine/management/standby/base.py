@@ -42,10 +42,9 @@ class SiteComponent(ManagementApi):
     @property
     def _is_coordinator(self) -> bool:
         """True if this node leads the metadata. That node acts for its site."""
-        multi = self._replication.multi
         return (
-            multi.is_leader(METADATA_GROUP)
-            and multi.has_applied_own_term(METADATA_GROUP)
+            self._replication.multi.is_leader(METADATA_GROUP)
+            and self._replication.has_applied_own_term(METADATA_GROUP)
             and self._lease.is_valid()
         )
 

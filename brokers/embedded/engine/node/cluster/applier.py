@@ -66,12 +66,16 @@ class Applier:
             self._queues.on_entries(group, entries, self._scheduler.now(), self._directory.last_contact)
             return
         for entry in entries:
+            started_at = self._scheduler.slice.clock()
             self._lease.applying(entry.index)
             if entry.kind == KIND_DATA and (boot := self._service.apply(entry.payload)) is not None:
                 for node in self._metadata.state.nodes.values():
                     if node.boot == boot:
                         self._lease.record_submitter(node.id)
             self._snapshots.metadata_applied(entry.index)
+            self._scheduler.slice.record(started_at, "a metadata command")
+
+    def on_metadata_applied(self) -> None:
         self._lease.applied()
         self._broker.requests.resume()
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
 from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.budget import with_budget
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 ISOLATION_MARGIN_S = 1.0
 """A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
 closed its clients' connections, so two clients never own the same exclusive queue."""
-RETRY_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -81,43 +81,48 @@ class LostNodes:
         self._queues = queues
         self._isolation = isolation
         self._absent_since: dict[int, float] = {}
-        self._retry_at: dict[int, float] = {}
-        """The lost nodes, each with the time at which to propose ``node_lost`` again."""
+        self._lost: set[int] = set()
+        self._proposed_index = 0
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     def unreachable(self) -> set[int]:
         """Return the nodes that have no link but are not yet lost."""
-        return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._retry_at.keys()
+        return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._lost
 
     def is_lost(self, node: int) -> bool:
-        return node in self._retry_at
+        return node in self._lost
 
     def tick(self) -> None:
         now, has_lease = self._scheduler.running_time(), self._lease.is_valid()
         for other in list(self._metadata.state.nodes.values()):
             if other.id == self._local.me.id or other.id in self._peers.links:
                 self._absent_since.pop(other.id, None)
-                self._retry_at.pop(other.id, None)
+                self._lost.discard(other.id)
             elif not has_lease:
                 self._absent_since[other.id] = now  # It may be this node that is cut off.
             elif now - self._absent_since.setdefault(other.id, now) >= self._timeout_for(other.id):
-                self._declare_lost(other, now)
+                self._declare_lost(other)
 
     def _timeout_for(self, node: int) -> float:
         if node in self._peers.stopped or node in self._lease.released:
             return 0.0  # Its process has ended.
         return self._isolation.timeout_s + ISOLATION_MARGIN_S
 
-    def _declare_lost(self, other: NodeInfo, now: float) -> None:
-        if other.id not in self._retry_at:
+    def _declare_lost(self, other: NodeInfo) -> None:
+        """Delete the transient queues of a lost node, with one command at a time until all are gone."""
+        replication, is_new = self._replication, other.id not in self._lost
+        if is_new:
+            self._lost.add(other.id)
             self._queues.peer_lost(other.id)
-        elif now < self._retry_at[other.id]:
-            return
-        self._retry_at[other.id] = now + RETRY_INTERVAL_S
-        if self._replication.multi.is_leader(METADATA_GROUP) and self._metadata.state.transient_queues_on(
-            other.id
+        if (
+            replication.multi.is_leader(METADATA_GROUP)
+            and replication.last_applied(METADATA_GROUP)
+            >= min(self._proposed_index, replication.multi.status(METADATA_GROUP).last)
+            and self._metadata.state.transient_queues_on(other.id)
         ):
-            _log.warning("%s is lost: deleting its transient queues", other.name)
+            if is_new:
+                _log.warning("%s is lost: deleting its transient queues", other.name)
             # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
-            command = commands.node_lost(other.id, other.boot)
-            self._replication.propose(METADATA_GROUP, commands.encode_command(command))
+            command = with_budget(commands.node_lost(other.id, other.boot))
+            if proposal := replication.propose(METADATA_GROUP, commands.encode_command(command)):
+                self._proposed_index = proposal[0]

@@ -147,7 +147,10 @@ class Memberships:
                     if self._queues.has_outdated_settings(group) or not self._step(group, desired):
                         self._pending_groups[group] = None
         # The lease depends on the voters, so the metadata leader relies on its own log instead.
-        if multi.is_leader(METADATA_GROUP) and (log := multi.status(METADATA_GROUP)).applied >= log.commit:
+        if (
+            multi.is_leader(METADATA_GROUP)
+            and self._replication.last_applied(METADATA_GROUP) >= multi.status(METADATA_GROUP).commit
+        ):
             self._step(METADATA_GROUP, self._desired_members(METADATA_GROUP) or set())
         if self._local.has_joined and not self._has_pending_command:
             self._add_nodes()

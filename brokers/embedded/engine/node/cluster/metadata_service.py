@@ -8,9 +8,11 @@ answered.
 from __future__ import annotations
 
 import logging
+from collections import Counter, OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
 from brokers.embedded.engine.core.metadata.commands import (
     Command,
     decode_command,
@@ -19,19 +21,29 @@ from brokers.embedded.engine.core.metadata.commands import (
 )
 from brokers.embedded.engine.core.metadata.events import Event
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.pacing import FairQueue
 
 _log = logging.getLogger(__name__)
 
 RESEND_INTERVAL_S = 1.0
 """An unanswered command is resent at this interval, because its leader may have been deposed."""
+MAX_IN_FLIGHT = 64
+"""For each virtual host, so that its backlog waits on this node and not in the log, ahead of all others."""
 
 ResultCallback = Callable[[Result], None]
 
 
-@dataclass(slots=True)
-class _PendingCommand:
-    payload: bytes
+@dataclass(slots=True, eq=False)
+class PendingCommand:
+    command: Command
     on_applied: ResultCallback
+    lane: str
+    """The command's virtual host, or else its operation."""
+    serial: int = 0
+    payload: bytes = b""
+    events: tuple[Event, ...] = ()
+    """Those of the parts that were applied so far."""
+    is_withdrawn: bool = False
     resend_at: float = 0.0
     was_sent: bool = False
 
@@ -58,25 +70,62 @@ class MetadataService:
         self._on_event = on_event
         self._on_own_change = on_own_change
         self._serial = 0
-        self._pending: dict[int, _PendingCommand] = {}
-        """The pending commands by serial number, ascending."""
+        self._pending: dict[int, PendingCommand] = {}
+        """The commands in flight by serial number, ascending."""
+        self._in_flight: Counter[str] = Counter()
+        self._waiting: dict[str, OrderedDict[PendingCommand, None]] = {}
+        self._unfinished: FairQueue[PendingCommand] = FairQueue()
+        self._now = 0.0
 
-    def submit(self, command: Command, on_applied: ResultCallback, now: float) -> int:
-        """Send a metadata command to the leader until it is applied or withdrawn. Return its serial number.
+    def submit(self, command: Command, on_applied: ResultCallback, now: float) -> PendingCommand:
+        """Send a metadata command to the leader until it is applied or withdrawn.
 
-        ``on_applied`` is called when this node has applied it.
+        ``on_applied`` is called when this node has applied it completely.
         """
-        self._serial += 1
-        lowest_pending = next(iter(self._pending), self._serial)
-        payload = encode_command(with_request_id(command, self._boot, self._serial, lowest_pending))
-        pending = self._pending[self._serial] = _PendingCommand(payload, on_applied)
-        self._send(pending, now)
-        return self._serial
+        self._now = now
+        pending = PendingCommand(with_budget(command), on_applied, str(command.get("vhost", command["op"])))
+        self._enqueue(pending)
+        return pending
 
-    def withdraw(self, serial: int) -> bool:
-        """Stop sending a command. Return whether it has left this node, and so may still be applied."""
-        pending = self._pending.pop(serial, None)
-        return pending is None or pending.was_sent
+    def _enqueue(self, pending: PendingCommand) -> None:
+        self._waiting.setdefault(pending.lane, OrderedDict())[pending] = None
+        self._start_waiting(pending.lane)
+
+    def _start_waiting(self, lane: str) -> None:
+        while self._waiting.get(lane) and self._in_flight[lane] < MAX_IN_FLIGHT:
+            pending = self._waiting[lane].popitem(last=False)[0]
+            pending.serial = self._serial = self._serial + 1
+            lowest_pending = next(iter(self._pending), self._serial)
+            pending.payload = encode_command(
+                with_request_id(pending.command, self._boot, self._serial, lowest_pending)
+            )
+            self._pending[self._serial] = pending
+            self._in_flight[lane] += 1
+            self._send(pending, self._now)
+        if not self._waiting.get(lane):
+            self._waiting.pop(lane, None)
+
+    def _remove(self, pending: PendingCommand) -> None:
+        self._waiting.get(pending.lane, OrderedDict()).pop(pending, None)
+        if self._pending.pop(pending.serial, None) is not None:
+            self._in_flight[pending.lane] -= 1
+            if not self._in_flight[pending.lane]:
+                del self._in_flight[pending.lane]
+
+    def withdraw(self, pending: PendingCommand) -> bool:
+        """Stop sending a command, even if it is unfinished. Return whether it has ever left this node."""
+        pending.is_withdrawn = True
+        self._remove(pending)
+        return pending.was_sent
+
+    def _on_applied(self, pending: PendingCommand, result: Result) -> None:
+        self._remove(pending)
+        self._start_waiting(pending.lane)
+        pending.events += result.events
+        if result.value == UNFINISHED:
+            self._unfinished.append(pending, pending.lane)
+        else:
+            pending.on_applied(replace(result, events=pending.events))
 
     def leader_changed(self, now: float) -> None:
         """Send all pending commands again: the new leader may not have them."""
@@ -84,12 +133,20 @@ class MetadataService:
             self._send(pending, now)
 
     def tick(self, now: float) -> None:
-        """Send commands again that have not been applied in time."""
+        """Send commands again that have not been applied in time, and continue one unfinished command.
+
+        A faster pace would leave the busy nodes behind, which then lose their topology lease.
+        """
+        self._now = now
+        if self._unfinished.count and not (unfinished := self._unfinished.pop()).is_withdrawn:
+            self._enqueue(unfinished)
+        for lane in list(self._waiting):
+            self._start_waiting(lane)
         for pending in self._pending.values():
             if pending.resend_at <= now:
                 self._send(pending, now)
 
-    def _send(self, pending: _PendingCommand, now: float) -> None:
+    def _send(self, pending: PendingCommand, now: float) -> None:
         pending.resend_at = now + RESEND_INTERVAL_S
         pending.was_sent |= self._forward(pending.payload)
 
@@ -106,7 +163,7 @@ class MetadataService:
                 if result.error is None and not result.is_duplicate:
                     self._on_own_change(command, result)
                 if serial in self._pending:
-                    self._pending.pop(serial).on_applied(result)
+                    self._on_applied(self._pending[serial], result)
             case [int(boot), _]:
                 return boot
         return None

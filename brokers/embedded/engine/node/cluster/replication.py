@@ -14,6 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, Protocol
 
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.raft.codec import decode, encode
 from brokers.embedded.engine.core.raft.messages import (
     ORDERED_MESSAGES,
@@ -63,6 +64,9 @@ class StateMachines(Protocol):
     def on_role(self, change: RoleChange) -> None: ...
 
     def on_entries(self, group: int, entries: list[Entry]) -> None: ...
+
+    def on_metadata_applied(self) -> None:
+        """Handle the end of a series of ``on_entries`` calls for the metadata."""
 
     def on_installed(self, snapshot: Snapshot) -> None: ...
 
@@ -191,6 +195,13 @@ class Replication:
             if group in table
         ]
         return min(waiting, default=self.multi.status(group).applied)
+
+    def has_applied_own_term(self, group: int) -> bool:
+        """Return whether the state machine of ``group`` has received all entries of earlier terms."""
+        return self.multi.has_applied_own_term(group) and (
+            group not in self._unapplied
+            or self.log.term_at(group, self._unapplied[group][0]) == self.multi.status(group).term
+        )
 
     def suspicion_count(self) -> int:
         """Return how often this node may have been deposed. See ``MultiRaft.suspicion_count``."""
@@ -431,6 +442,8 @@ class Replication:
                 self._queue_for_apply(group, low, high)
             else:
                 self._deferred[group] = (self._deferred.get(group, (low, 0))[0], high)
+        if METADATA_GROUP in ready.repaired and METADATA_GROUP in self._unapplied:
+            self._apply_group(METADATA_GROUP, state_machines, inf)
         self._apply(state_machines, deadline)
         for group in ready.repaired:
             # Only after the metadata is applied, so that the replicas that it creates are still distrusted.
@@ -455,12 +468,19 @@ class Replication:
         table[group] = (table.get(group, (low, 0))[0], high)
 
     def _apply(self, state_machines: StateMachines, deadline: float) -> None:
-        """Apply committed entries, the metadata first."""
+        """Apply committed entries: those of the metadata first, for one step, and then those of the queues."""
         unapplied = self._unapplied
         if METADATA_GROUP in unapplied:
-            self._apply_group(METADATA_GROUP, state_machines, inf)
+            started_at = time.monotonic()
+            self._apply_group(METADATA_GROUP, state_machines, started_at + STEP_S)
+            deadline += time.monotonic() - started_at  # A backlog of metadata must not starve the queues.
         while unapplied and time.monotonic() < deadline:
-            self._apply_group(next(iter(unapplied)), state_machines, deadline)
+            if (group := next(iter(unapplied))) == METADATA_GROUP:
+                if len(unapplied) == 1:
+                    return
+                unapplied[group] = unapplied.pop(group)
+            else:
+                self._apply_group(group, state_machines, deadline)
 
     def _apply_group(self, group: int, state_machines: StateMachines, deadline: float) -> None:
         low, high = self._unapplied.pop(group)
@@ -471,10 +491,19 @@ class Replication:
                 placeholder = self._placeholders.get(group, {}).pop(low, None)
                 if placeholder is None or placeholder.term != self.log.term_at(group, low):
                     self._stalled[group] = low, high
-                    return
+                    break
                 entries = [placeholder]
-            state_machines.on_entries(group, entries)
-            low = entries[-1].index + 1
+            if group == METADATA_GROUP:
+                for entry in entries:  # A small entry can remove much.
+                    state_machines.on_entries(group, [entry])
+                    low = entry.index + 1
+                    if time.monotonic() >= deadline:
+                        break
+            else:
+                state_machines.on_entries(group, entries)
+                low = entries[-1].index + 1
             if low <= high and time.monotonic() >= deadline:
                 self._unapplied[group] = low, high
-                return
+                break
+        if group == METADATA_GROUP:
+            state_machines.on_metadata_applied()

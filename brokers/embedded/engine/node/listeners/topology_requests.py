@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
-from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.cluster.metadata_service import MetadataService, PendingCommand
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.counters import Counters
 from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies, is_reachable_from
@@ -74,7 +74,7 @@ class TopologyRequests:
         self._loop = cluster.scheduler.loop
         self._running_time = cluster.scheduler.running_time
         self._live_nodes = cluster.directory.live_nodes
-        self._multi = multi = cluster.replication.multi
+        self._replication, multi = cluster.replication, cluster.replication.multi
         self._service = service
         self._lease = lease = cluster.lease
         self._queues = queues
@@ -263,9 +263,9 @@ class TopologyRequests:
 
     def _log_applied_condition(self) -> Callable[[], bool]:
         """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
-        status = partial(self._multi.status, METADATA_GROUP)
+        status = partial(self._replication.multi.status, METADATA_GROUP)
         last = status().last
-        return lambda: (current := status()).applied >= min(last, current.last)
+        return lambda: self._replication.last_applied(METADATA_GROUP) >= min(last, status().last)
 
     def _execute(self, request: Request, decision: Decision, retry: Callable[[], None]) -> None:
         """Execute the ``decision`` on an AMQP method: query a queue's leader, commit a command, or reply.
@@ -292,12 +292,12 @@ class TopologyRequests:
             request.mark_state_changed()
             then(result)
 
-        serial = self._submit(commands.performed_by(command, request.user), request.step(applied))
+        pending = self._submit(commands.performed_by(command, request.user), request.step(applied))
         request.wait_for(
-            self._cluster, lambda: self._running_time() if self._service.withdraw(serial) else None
+            self._cluster, lambda: self._running_time() if self._service.withdraw(pending) else None
         )
 
-    def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> int:
+    def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> PendingCommand:
         """Submit a metadata command, and call ``done`` once no node can act on the previous metadata."""
 
         def applied(result: Result) -> None:

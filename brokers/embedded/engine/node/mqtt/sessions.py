@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
@@ -27,6 +26,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, get_transient_queue
+from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 MAX_COMMAND_WEIGHT = 256
 """A command is closed when its changes have this weight. See ``weigh``."""
 BYTES_PER_WEIGHT: Final = 4096
+LEVELS_PER_WEIGHT: Final = 32
 WILL_WAIT_S: Final = 2.0
 """Maximum wait for a client's previous will, so that an unavailable queue does not block its login."""
 LEADER_WAIT_S: Final = 5.0
@@ -55,8 +56,9 @@ LEADER_POLL_INTERVAL_S: Final = 0.1
 def weigh(change: SessionChange) -> int:
     """Return the cost of storing and applying a change, as a multiple of that of a small one."""
     if isinstance(change, Subscribe):
-        removed = change.removed_filters
-        return 1 + len(change.added) + len(removed) + sum(map(len, removed)) // BYTES_PER_WEIGHT
+        filters = [*(item.topic_filter for item in change.added), *change.removed_filters]
+        text = "".join(filters)
+        return 1 + len(filters) + len(text) // BYTES_PER_WEIGHT + text.count("/") // LEVELS_PER_WEIGHT
     if isinstance(change, Connect):
         return 1 + change.session.size // BYTES_PER_WEIGHT
     return 1 + (change.exchanges.size // BYTES_PER_WEIGHT if isinstance(change, SaveExchanges) else 0)
@@ -86,7 +88,7 @@ class MqttSessions:
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
         self._scheduler, self._clock, self._calls = cluster.scheduler, cluster.clock, cluster.calls
         self._broker = broker
-        self._changes: deque[tuple[SessionChange, CompletionCallback]] = deque()
+        self._changes: FairQueue[tuple[SessionChange, CompletionCallback]] = FairQueue()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
@@ -112,16 +114,16 @@ class MqttSessions:
         return self._broker.connections[connection]
 
     def submit(self, change: SessionChange, done: CompletionCallback) -> None:
-        self._changes.append((change, done))
+        self._changes.append((change, done), change.vhost)
         if not self._is_committing:
             self._is_committing = True
             self._scheduler.loop.call_soon(self._commit)
 
     def _commit(self) -> None:
-        """Commit the next batch. Only one is in flight, which keeps the changes in order."""
+        """Commit the next batch. Only one is in flight, which keeps each virtual host's changes in order."""
         batch, weight = [], 0
-        while self._changes and weight < MAX_COMMAND_WEIGHT:
-            batch.append(self._changes.popleft())
+        while self._changes.count and weight < MAX_COMMAND_WEIGHT:
+            batch.append(self._changes.pop())
             weight += weigh(batch[-1][0])
         self._is_committing = bool(batch)
 

@@ -208,7 +208,8 @@ class Repairs(Api):
         # The state in memory is intact, so a new snapshot replaces a damaged one, and all earlier metadata.
         is_applied = group == METADATA_GROUP and self._replication.stalled_at(group) is None
         if not status.damaged and any(
-            fault.is_snapshot or (is_applied and fault.index <= status.applied) for fault in faults
+            fault.is_snapshot or (is_applied and fault.index <= self._replication.last_applied(group))
+            for fault in faults
         ):
             self._snapshots.take_now(group)
         # An entry that a majority never stored is not committed. A leader from that majority discards it.

@@ -1,7 +1,8 @@
 """The functions that apply metadata commands, keyed by ``op``.
 
 Each function validates everything before it modifies the state, so a rejected command has no effect. It
-raises ``AmqpError`` to reject the command, and otherwise returns a JSON result and a list of events.
+raises ``AmqpError`` to reject the command, and otherwise returns a JSON result and a list of events. A large
+removal takes several commands (see ``metadata.budget``).
 
 These functions must be deterministic across releases and Python versions, so they check only existence and
 ownership. The proposing node validates exchange types, regular expressions and password hashes. If replicas

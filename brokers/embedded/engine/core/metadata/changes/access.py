@@ -19,7 +19,6 @@ from brokers.embedded.engine.core.metadata.events import (
     Event,
     ParametersChanged,
     PoliciesChanged,
-    Reason,
     TracingChanged,
     UserChanged,
     UserDeleted,
@@ -89,8 +88,7 @@ def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[E
         raise errors.precondition_failed(
             f"vhost '{name}' is protected from deletion; disable its deletion protection first"
         )
-    events = state.remove_queues((*vhost.queues.values(), *vhost.delay_queues.values()), Reason.VHOST_DELETED)
-    del state.vhosts[name]
+    events = state.remove_vhost(vhost)
     if vhost.parameters:
         events.append(ParametersChanged(name))
     users = [user for user in list(state.permissions) if _clear_permission(state, user, name)]

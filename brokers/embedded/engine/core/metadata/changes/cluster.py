@@ -7,6 +7,7 @@ from typing import get_args
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.messages.table_values import to_compact_json
+from brokers.embedded.engine.core.metadata.budget import UNFINISHED
 from brokers.embedded.engine.core.metadata.changes.access import create_vhost
 from brokers.embedded.engine.core.metadata.changes.fields import (
     get_bool,
@@ -17,6 +18,7 @@ from brokers.embedded.engine.core.metadata.changes.fields import (
     get_str_mapping,
     get_strs,
 )
+from brokers.embedded.engine.core.metadata.changes.topology import remove_queues
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import (
     DefinitionsChanged,
@@ -150,7 +152,10 @@ def node_started(state: MetadataState, command: Command) -> tuple[object, list[E
     node, boot = _get_node(state, command), get_int(command, "boot")
     if node.boot == boot:
         return None, []
-    events = _clean_up_process(state, node)
+    is_finished, events = remove_queues(state, state.transient_queues_on(node.id), Reason.NODE_GONE, command)
+    if not is_finished:
+        return UNFINISHED, events
+    events += _clean_up_process(state, node)
     state.nodes[node.id] = replace(node, boot=boot)
     return None, [*events, NodeChanged(state.nodes[node.id])]
 
@@ -163,7 +168,9 @@ def node_lost(state: MetadataState, command: Command) -> tuple[object, list[Even
     node = _get_node(state, command)
     if node.boot != get_int(command, "boot"):
         return None, []
-    return None, state.remove_queues(state.transient_queues_on(node.id), Reason.NODE_GONE)
+    queues = state.transient_queues_on(node.id)
+    is_finished, events = remove_queues(state, queues, Reason.NODE_GONE, command, may_return=True)
+    return None if is_finished else UNFINISHED, events
 
 
 def node_gone(state: MetadataState, command: Command) -> tuple[object, list[Event]]:

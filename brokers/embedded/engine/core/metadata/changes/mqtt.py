@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata.budget import RemovalBudget
 from brokers.embedded.engine.core.metadata.changes.fields import get_int
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import (
@@ -33,7 +35,7 @@ from brokers.embedded.engine.core.metadata.topology_size import check_growth
 from brokers.embedded.engine.core.metadata.vhost import VHost
 
 MAX_SUBSCRIPTIONS: Final = 10_000
-"""The limit for one session. They are all removed in one step."""
+"""The limit for one session."""
 GUARANTEED_UNRELEASED: Final = 20
 """A session may have this many QoS 2 messages that await PUBREL even if the topology is full."""
 
@@ -103,11 +105,13 @@ def change_sessions(state: MetadataState, command: Command) -> tuple[object, lis
         raise ValueError(str(error)) from error
     now_ms = get_int(command, "now")
     editors: dict[str, SessionEditor] = {}
-    failures = []
+    failures, vhost_count = [], len({change.vhost for change in changes})
     for index, change in enumerate(changes):
         try:
             if change.vhost not in editors:
-                editors[change.vhost] = SessionEditor(state, state.vhost(change.vhost))
+                editors[change.vhost] = SessionEditor(
+                    state, state.vhost(change.vhost), RemovalBudget(command, vhost_count)
+                )
             editors[change.vhost].apply(change, now_ms)
         except AmqpError as error:
             failures.append([index, error.code, error.text])
@@ -117,8 +121,8 @@ def change_sessions(state: MetadataState, command: Command) -> tuple[object, lis
 class SessionEditor:
     """Changes the sessions of one virtual host, and collects the events."""
 
-    def __init__(self, state: MetadataState, vhost: VHost) -> None:
-        self._state, self._vhost, self._mqtt = state, vhost, vhost.mqtt
+    def __init__(self, state: MetadataState, vhost: VHost, budget: RemovalBudget) -> None:
+        self._state, self._vhost, self._mqtt, self._budget = state, vhost, vhost.mqtt, budget
         self._client_ids: list[str] = []
         self._added: list[Definition] = []
         self._removed: list[Definition] = []
@@ -133,7 +137,10 @@ class SessionEditor:
         return events
 
     def apply(self, change: AnySessionChange, now_ms: int) -> None:
-        """Apply one change. Raise ``AmqpError`` if it is rejected, in which case it has no effect."""
+        """Apply one change. Raise ``AmqpError`` if it is rejected.
+
+        A rejected change has no effect, except that ``Connect`` may have begun to end the previous session.
+        """
         client_id, mqtt = change.client_id, self._mqtt
         session = mqtt.find(client_id)
         if isinstance(change, ForgetWill):
@@ -143,7 +150,7 @@ class SessionEditor:
             raise errors.resource_locked(f"another connection has used the client ID '{client_id}'")
         elif isinstance(change, Connect):
             self._connect(change, session, now_ms)
-        elif session is None:
+        elif session is None or (session.is_ended and isinstance(change, Subscribe | SaveExchanges)):
             raise errors.not_found(f"the MQTT session of client '{client_id}' has ended")
         elif isinstance(change, Subscribe):
             self._subscribe(session, change)
@@ -171,6 +178,8 @@ class SessionEditor:
         if change.is_clean_start:
             self.end(client_id)
         if (previous := self._mqtt.find(client_id)) is not None:
+            if previous.is_ended:
+                raise errors.resource_locked(f"the previous session of client '{client_id}' is being removed")
             salt = previous.salt or session.salt
             session = replace(session, id=previous.id, salt=salt, exchanges=previous.exchanges)
         self._mqtt.store(client_id, session)
@@ -189,12 +198,23 @@ class SessionEditor:
             self._mqtt.store_due_wills(client_id, (*self._mqtt.due_wills.get(client_id, ()), session.will))
 
     def end(self, client_id: str) -> None:
-        """Remove a client's session and subscriptions. Its will is then due."""
-        if (session := self._mqtt.find(client_id)) is not None:
-            self._release_will(client_id, session)
+        """End a client's session, whose will is then due, and remove as many subscriptions as the budget allows.
+
+        The record stays until the last one is gone. ``Expire`` and ``Connect`` continue the removal.
+        """
+        if (session := self._mqtt.find(client_id)) is None:
+            return
+        self._release_will(client_id, session)
+        self._client_ids.append(client_id)
+        subscriptions = self._mqtt.subscriptions.get(client_id, ())
+        bindings = self._budget.take(item.to_binding(self._vhost.name) for item in subscriptions)
+        self._unbind(list(islice(subscriptions, len(bindings))))
+        if client_id in self._mqtt.subscriptions:
+            changed_at = session.changed_at or 1  # With 0, the session would be adopted.
+            ended = replace(session, is_connected=False, changed_at=changed_at, will=None, is_ended=True)
+            self._mqtt.store(client_id, ended)
+        else:
             self._mqtt.store(client_id, None)
-            self._unbind(list(self._mqtt.subscriptions.get(client_id, ())))
-            self._client_ids.append(client_id)
             self._ended_recipients.append(session.id)
 
     def _subscribe(self, session: Session, change: Subscribe) -> None:
@@ -238,14 +258,24 @@ def _advance(session: Session, change: Disconnect | Expire, now_ms: int) -> Sess
     )
 
 
-def end_unbound_sessions(state: MetadataState, events: list[Event]) -> list[Event]:
+def end_unbound_sessions(state: MetadataState, events: list[Event], budget: RemovalBudget) -> list[Event]:
     """End the sessions that have lost a subscription with its queue, so that their clients subscribe again."""
-    added: list[Event] = []
-    for event in events if state.site.is_writable else ():
-        if isinstance(event, QueueDeleted) and event.removed and event.info.vhost in state.vhosts:
-            editor = SessionEditor(state, state.vhosts[event.info.vhost])
-            for binding in event.removed:
-                if isinstance(binding, Binding) and (session_id := get_bound_session(binding)):
-                    editor.end(get_client_id(session_id))
-            added += editor.get_events()
-    return added
+    return [
+        added
+        for event in events
+        if isinstance(event, QueueDeleted) and event.removed
+        for added in end_sessions(state, state.vhosts.get(event.info.vhost), event.removed, budget)
+    ]
+
+
+def end_sessions(
+    state: MetadataState, vhost: VHost | None, removed: Iterable[Definition], budget: RemovalBudget
+) -> list[Event]:
+    """End the sessions whose subscriptions are among ``removed``."""
+    if vhost is None or not state.site.is_writable:
+        return []
+    editor = SessionEditor(state, vhost, budget)
+    for session_id in dict.fromkeys(get_bound_session(item) for item in removed if isinstance(item, Binding)):
+        if session_id:
+            editor.end(get_client_id(session_id))
+    return editor.get_events()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
+from itertools import chain
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import resource
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata.budget import UNFINISHED, RemovalBudget
 from brokers.embedded.engine.core.metadata.changes.fields import (
     get_bool,
     get_int,
@@ -16,6 +19,7 @@ from brokers.embedded.engine.core.metadata.changes.fields import (
     get_optional_str,
     get_str,
 )
+from brokers.embedded.engine.core.metadata.changes.mqtt import end_sessions
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.equivalence import (
     check_exchange_equivalent,
@@ -30,11 +34,14 @@ from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
     RESERVED_PREFIX,
     Binding,
+    Definition,
     Exchange,
     QueueInfo,
     ResourceKind,
 )
-from brokers.embedded.engine.core.metadata.topology_size import check_growth
+from brokers.embedded.engine.core.metadata.topology_size import check_growth, measure_resource
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 
@@ -95,11 +102,20 @@ def delete_exchange(state: MetadataState, command: Command) -> tuple[object, lis
         return {"deleted": False}, []
     if if_unused and vhost.bindings_from(name):
         raise errors.in_use(ResourceKind.EXCHANGE, name, vhost.name)
-    removed = vhost.remove_exchange(name)
-    return {"deleted": True}, [
+    incoming, outgoing = vhost.bindings_to((ResourceKind.EXCHANGE, name)), vhost.bindings_from(name)
+    # In this order, because an auto-delete exchange is removed with its last outgoing binding.
+    part = RemovalBudget(command).take(chain(incoming, outgoing))
+    is_whole = len(part) == len(incoming) + len(outgoing)
+    removed = vhost.remove_exchange(name) if is_whole else _unbind_all(vhost, part)
+    return {"deleted": True} if is_whole else UNFINISHED, [
         DefinitionsChanged(removed=removed),
         *state.remove_delay_queues(vhost, removed),
     ]
+
+
+def _unbind_all(vhost: VHost, bindings: Iterable[Binding]) -> list[Definition]:
+    keys = [binding.key for binding in bindings]
+    return [removed for key in keys if vhost.has_binding(key) for removed in vhost.unbind(key)]
 
 
 def bind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
@@ -207,11 +223,43 @@ def delete_queue(state: MetadataState, command: Command) -> tuple[object, list[E
     queue = state.vhost(vhost).queues.get(name)
     if queue is None or group not in (None, queue.group):
         return {"deleted": False}, []
-    return {"deleted": True}, state.remove_queue(queue, reason)
+    is_finished, events = remove_queues(state, [queue], reason, command)
+    return {"deleted": True} if is_finished else UNFINISHED, events
 
 
 def delete_queues_of_connection(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    return None, state.close_connection(get_str(command, "connection"))
+    queues = state.close_connection(get_str(command, "connection"))
+    is_finished, events = remove_queues(state, queues, Reason.CONNECTION_CLOSED, command)
+    return None if is_finished else UNFINISHED, events
+
+
+def remove_queues(
+    state: MetadataState,
+    queues: list[QueueInfo],
+    reason: Reason,
+    command: Command,
+    *,
+    may_return: bool = False,
+) -> tuple[bool, list[Event]]:
+    """Remove queues within the budget of ``command``. Return whether all are gone, and the events.
+
+    A queue with too many bindings first loses those. With ``may_return``, the removal may never be finished, so
+    that applies only to MQTT session queues, whose sessions end with their first lost subscription.
+    """
+    budget, events = RemovalBudget(command), list[Event]()
+    for queue in sorted(queues, key=lambda queue: queue.group):  # A snapshot changes their order.
+        if budget.remaining_bytes <= 0:
+            return False, events
+        vhost = state.vhosts[queue.vhost]
+        bindings = vhost.bindings_to((ResourceKind.QUEUE, queue.name))
+        part = budget.take(bindings)
+        if len(part) < len(bindings) and (not may_return or is_session_queue(queue.name)):
+            removed = _unbind_all(vhost, part)
+            events += (DefinitionsChanged(removed=removed), *state.remove_delay_queues(vhost, removed))
+            return False, events + end_sessions(state, vhost, removed, budget)
+        budget.remaining_bytes -= measure_resource(queue)
+        events += state.remove_queue(queue, reason)
+    return True, events
 
 
 def set_replicas(state: MetadataState, command: Command) -> tuple[object, list[Event]]:

@@ -1,0 +1,42 @@
+"""Divides a large removal into several log entries, because the application of one entry cannot be interrupted.
+
+A command that has used up its budget leaves a consistent state, and its result is ``UNFINISHED``. Its submitter
+repeats it. All replicas remove the same part, because snapshots retain the order of the bindings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.topology import Binding
+from brokers.embedded.engine.core.metadata.topology_size import measure_resource
+
+MAX_REMOVED_BYTES = 128 << 10
+"""The size of the topology that one command removes: about 90 queues, 300 MQTT subscriptions or 900 bindings."""
+UNFINISHED: Final = "unfinished"
+
+
+def with_budget(command: Command) -> Command:
+    """Return the command with a budget. Without one, it is applied in one step."""
+    return {**command, "budget": MAX_REMOVED_BYTES}
+
+
+class RemovalBudget:
+    """One of ``shares`` equal parts of a command's budget. The last removal may exceed it."""
+
+    def __init__(self, command: Command, shares: int = 1) -> None:
+        budget = command.get("budget")
+        self.remaining_bytes = budget / shares if isinstance(budget, int) else inf
+
+    def take(self, bindings: Iterable[Binding]) -> list[Binding]:
+        """Charge and return as many of the first ``bindings`` as the budget allows."""
+        taken = []
+        for binding in bindings:
+            if self.remaining_bytes <= 0:
+                break
+            self.remaining_bytes -= measure_resource(binding)
+            taken.append(binding)
+        return taken
