@@ -55,8 +55,8 @@ def main() -> int:
     # Even unauthenticated connections use a file descriptor, and the log must never run out of descriptors.
     raise_open_file_limit()
     # Messages are freed by reference counting, so frequent collections would only rescan the topology. But a
-    # collection blocks the loop for about 20 ns per new object, so the threshold must not be too high either.
-    gc.set_threshold(50_000, 4, 100)
+    # collection blocks the loop for up to 300 ns per young object, so the thresholds must not be too high either.
+    gc.set_threshold(50_000, 1, 200)
     # The log writer thread reacquires the GIL after every fsync and must not wait the default 5 ms for it.
     sys.setswitchinterval(0.0005)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -85,6 +85,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         if starting.done():
             starting.result()
             gc.freeze()
+            gc.callbacks.append(node.scheduler.on_garbage_collection)
             await asyncio.wait([stop, failed, maintenance_done], return_when=asyncio.FIRST_COMPLETED)
             if maintenance.done():
                 maintenance.result()

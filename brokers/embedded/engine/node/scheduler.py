@@ -71,7 +71,7 @@ class Scheduler:
         self.slice = TimeSlice(time.monotonic)
         self._turn = turn
         self._work_sources: list[Callable[[], object]] = [lambda: self.slice.deferred_count]
-        self._next_warning_at = 0.0
+        self._next_warning_at = self._collection_started_at = 0.0
         self._tick_work: dict[Phase, list[Callable[[], None]]] = {phase: [] for phase in Phase}
         self._last_slow_check_at = loop.time()
 
@@ -134,6 +134,13 @@ class Scheduler:
             )
         self.slice.slowest_s, self.slice.slowest = 0.0, ("", "")
 
+    def on_garbage_collection(self, phase: str, info: object) -> None:
+        """Measure a collection. Register this method in ``gc.callbacks``."""
+        if phase == "start":
+            self._collection_started_at = self.slice.clock()
+        else:
+            self.slice.record(self._collection_started_at, "garbage collection")
+
     def tick(self, now: float) -> None:
         """Run the work of one tick at the loop time ``now``."""
         self.running_time.tick(now)
@@ -164,8 +171,8 @@ class Scheduler:
 
 def _describe(work: object) -> str:
     """Return the name of a callback without its arguments, which may hold secrets, or else ``work`` as text."""
-    if isinstance(work, partial):  # The first argument of a wrapper is the actual callback.
-        return _describe(work.args[0] if work.args and callable(work.args[0]) else work.func)
+    while isinstance(work, partial):  # The first argument of a wrapper is the actual callback.
+        work = work.args[0] if work.args and callable(work.args[0]) else work.func
     return str(getattr(work, "__qualname__", work))
 
 

@@ -179,7 +179,26 @@ def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
 def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "MAX_CACHED_RECIPIENTS", 1)
     monkeypatch.setattr(copies, "_group", group := Mock(return_value=[]))
-    copier = copies.Copier(Mock(), Mock(vhost="/"), Node().metadata)
-    for key in "aaba":
+    node, link = Node(), Mock()
+    connect(node, "#")
+    (link.name,) = node.metadata.state.vhosts["/"].mqtt.tries
+    copier = copies.Copier(link, Mock(vhost="/"), node.metadata)
+    for number, key in enumerate("aaba"):
+        node.cluster.commit(commands.set_vhost(f"unrelated-{number}"))
         copier.add(None, 0, route("amq.topic", key), messages.to_header(1, {}, {}, 0, 0), b"")
     assert group.call_count == 3
+
+
+def test_a_subscribe_in_parts_reports_the_filters_that_were_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "MAX_FILTERS_PER_CHANGE", 2)
+    monkeypatch.setattr(changes, "MAX_SUBSCRIPTIONS", 3)
+    node = Node()
+    connection = connect(node)
+    connection.receive(CODEC.subscribe(1, ["a", "#/invalid", "b", "c", "d"], 1), 0.0)
+    node.run_until_idle()
+    expected = 1, Reason.TOPIC_FILTER_INVALID, 1, Reason.QUOTA_EXCEEDED, Reason.QUOTA_EXCEEDED
+    assert b"".join(connection.take_output()).endswith(bytes(expected))
+    assert [item.topic_filter for item in node.metadata.state.vhosts["/"].mqtt.subscriptions["c"]] == [
+        "a",
+        "b",
+    ]

@@ -15,7 +15,7 @@ from brokers.embedded.engine.control.server import ROWS_PER_SLICE, encode_cooper
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
-from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata import budget, commands
 from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
 from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
@@ -313,6 +313,40 @@ def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: p
             await asyncio.sleep(0)
             counts.append(sum(call.done() for call in calls))
         assert set(counts) == set(range(6))
+
+    run(scenario)
+
+
+def test_a_table_with_too_many_values_is_not_decoded(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        table: dict[str, object] = {"a": [{"b": [None] * 100}] * 200}
+        for request in (
+            m.BasicConsume(arguments=table),
+            publish(1, properties=BasicProperties(headers=table)),
+        ):
+            client = await broker.connect()
+            client.send(request)
+            assert "more than 16384 values" in (await client.expect(m.ConnectionClose)).reply_text
+
+    run(scenario)
+
+
+def test_a_deletion_in_parts_is_answered_when_it_is_complete(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
+
+    async def scenario(broker: Broker) -> None:
+        client, vhost = await broker.connect(), broker.node.metadata.state.vhosts["/"]
+        for name in "abc":
+            await client.call(m.QueueDeclare(name, exclusive=True))
+            await client.call(*(m.QueueBind(name, "amq.direct", key) for key in "xyz"))
+        await client.call(m.QueueDelete("a"))
+        assert [*vhost.queues] == ["b", "c"]
+        client.send(method_frame(0, m.ConnectionClose(200, "")))
+        await client.expect(m.ConnectionCloseOk)
+        assert not vhost.queues
+        assert broker.node.broker.counters.deleted == 3
 
     run(scenario)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import pairwise
 from typing import Any
 from unittest.mock import Mock
@@ -44,6 +45,25 @@ def fake_socket(heartbeat: int, channels: int = 0, client_id: str | None = None)
     )
     connection.client_id = client_id
     return Mock(connection=connection)
+
+
+def test_a_long_iteration_is_logged_with_its_slowest_work(caplog: pytest.LogCaptureFixture) -> None:
+    scheduler = VirtualScheduler()
+    scheduler.slice.clock = lambda: scheduler.time
+
+    def work(secret: str, seconds: float) -> None:
+        scheduler.time += seconds
+
+    for stall_s in (0.05, 0.25, 0.25):
+        scheduler.slice.defer(partial(work, "hunter2", 0.001), vhost="small")
+        scheduler.slice.defer(partial(work, "hunter2", stall_s), vhost="large")
+        while scheduler.slice.run_deferred():
+            pass
+        scheduler.record_stall(stall_s, scheduler.time)
+    (message,) = caplog.messages
+    assert "by 250 ms" in message
+    assert message.endswith("work in vhost 'large'")
+    assert "hunter2" not in message
 
 
 def test_tick_runs_phases_in_order_and_slow_checks_twice_a_second() -> None:

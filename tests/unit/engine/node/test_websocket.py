@@ -164,11 +164,18 @@ def test_web_pages_do_not_inherit_the_identity_of_the_browser(
 
 def test_input_before_the_login_is_bounded(run: Run) -> None:
     async def scenario(node: Node) -> None:
-        for request in (b"GET /ws HTTP/1.1\r\nX: " + b"a" * 20_000, b"GET / HTTP/1.1\r\nHost: \xff\r\n\r\n"):
+        for headers, status in (
+            (b"X: " + b"a" * 20_000, 431),
+            (b"a:b\r\n" * 200, 431),
+            (b"hOst: xn--" + b"a" * 1000 + b"\r\n\r\n", 431),
+            (b"Host: a" + (b"\r\n .xn--" + b"a" * 200) * 9 + b"\r\n\r\n", 431),
+            (b"Host: \xff\r\n\r\n", 400),
+        ):
             client = Client(node)
             client.peer.send(events.Request("a", "/ws"))
-            client.socket.data_received(request)
-            assert (await client.next()).status_code == 400
+            client.socket.data_received(b"GET /ws HTTP/1.1\r\n" + headers[:5])
+            client.socket.data_received(headers[5:])
+            assert (await client.next()).status_code == status
             assert "upgrade refused" in client.connection.reason
 
         pinger = Client(node)

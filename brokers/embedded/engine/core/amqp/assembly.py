@@ -23,8 +23,10 @@ from brokers.embedded.engine.core.amqp.properties import (
     check_header,
     decode_properties,
     parse_expiration,
+    property_offset,
 )
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, check_route
+from brokers.embedded.engine.core.amqp.table import MAX_VALUES, check_value_count
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
@@ -125,6 +127,8 @@ def accept_header(connection: ClientConnection, header: bytes) -> bool:
     consecutive messages often share it. Raise ``AmqpError`` 502 or 406 if it is invalid.
     """
     check_header(header)
+    if len(header) > MAX_VALUES and (offset := property_offset(header, HEADERS)) is not None:
+        check_value_count(header, offset, len(header))
     flags = HEADER.unpack_from(header)[3]
     if flags & USER_ID:
         claimed, user = decode_properties(header).user_id, connection.user

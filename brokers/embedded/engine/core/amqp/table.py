@@ -40,6 +40,8 @@ MAX_DEPTH = 128
 
 It is far above what clients use, and low enough for recursive code such as the JSON parser.
 """
+MAX_VALUES = 16_384
+"""The maximum number of values in a client's table, including nested ones. A value can be as small as one byte."""
 
 
 class Timestamp(int):
@@ -176,6 +178,21 @@ def check_table(buf: bytes, pos: int, end: int) -> int:
     pos, stop = _read_span(buf, pos, end, 1, "table")
     _check_fields(buf, pos, stop, 1, True)
     return stop
+
+
+def check_value_count(buf: bytes, pos: int, end: int) -> None:
+    """Raise ``AmqpError`` 502 if the table at ``pos`` has more than ``MAX_VALUES`` values."""
+    if end - pos <= MAX_VALUES:
+        return
+    spans, count = [(*_read_span(buf, pos, check_table(buf, pos, end), 1, "table"), True)], 0
+    for pos, stop, has_names in spans:
+        while pos < stop:
+            tag = pos + (1 + buf[pos] if has_names else 0)
+            pos, count = value_end(buf, tag), count + 1
+            if count > MAX_VALUES:
+                raise syntax_error(f"a table has more than {MAX_VALUES} values, including nested ones")
+            if (width := _WIDTHS[buf[tag]]) in (_TABLE, _ARRAY):
+                spans.append((tag + 5, pos, width == _TABLE))
 
 
 def _check_fields(buf: bytes, pos: int, stop: int, depth: int, has_names: bool) -> None:

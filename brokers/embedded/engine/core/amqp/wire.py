@@ -13,7 +13,7 @@ from inspect import get_annotations
 from typing import Annotated, Any, ClassVar, TypeVar, dataclass_transform, get_args, get_origin
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError, command_invalid, syntax_error
-from brokers.embedded.engine.core.amqp.table import Table, decode_table, encode_table
+from brokers.embedded.engine.core.amqp.table import Table, check_value_count, decode_table, encode_table
 
 Bit = Annotated[bool, "bit"]
 Octet = Annotated[int, "octet"]
@@ -125,6 +125,7 @@ def _decode_argument(
     cls: type[Method], name: str, kind: str, payload: bytes, pos: int, end: int
 ) -> tuple[object, int]:
     if kind == "table":
+        check_value_count(payload, pos, end)
         return decode_table(payload, pos, end)
     size = _INTEGER_SIZES.get(kind)
     if size is not None:

@@ -114,8 +114,11 @@ class TopicTrie(Generic[T]):
 
     def __init__(self) -> None:
         self._root: _Node[T] = _Node()
+        self.version = 0
+        """Changes whenever the patterns do, to invalidate cached matches."""
 
     def add(self, pattern: str, target: T) -> None:
+        self.version += 1
         node = self._root
         for word in _normalize(pattern):
             node = node.get_or_create_child(word)
@@ -126,6 +129,7 @@ class TopicTrie(Generic[T]):
 
         Raise ``KeyError`` if there is no such reference.
         """
+        self.version += 1
         path: list[tuple[_Node[T], str]] = []
         node = self._root
         for word in _normalize(pattern):

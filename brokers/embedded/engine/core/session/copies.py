@@ -111,7 +111,8 @@ class Copier:
         self._recipients: dict[tuple[bytes, object], Sequence[Recipient]] = {}
         """By route and publisher."""
         self._cached_count = 0
-        self._generation = -1
+        self._version: tuple[object, int] = None, 0
+        """The trie of subscriptions from which ``_recipients`` derives, and its version."""
         self._properties = b""
         """The latest message's content header without the body size. The next two attributes derive from it."""
         self._headers: dict[str, object] = {}
@@ -176,14 +177,15 @@ class Copier:
         ]
 
     def _find(self, state: MqttState, route: bytes, publisher: str | None) -> Sequence[Recipient]:
+        if (trie := state.tries.get(self._link.name)) is None:
+            return ()
         # One broadcast can exceed the limit, and is the most expensive to find again.
         is_full = self._cached_count > MAX_CACHED_RECIPIENTS and (route, publisher) not in self._recipients
-        if self._generation != self._metadata.generation or is_full:
-            self._generation, self._cached_count = self._metadata.generation, 0
+        if self._version != (trie, trie.version) or is_full:
+            self._version, self._cached_count = (trie, trie.version), 0
             self._recipients.clear()
         if (recipients := self._recipients.get((route, publisher))) is None:
-            trie = state.tries.get(self._link.name)
-            candidates = () if trie is None else trie.match(split_route(route)[1:], WorkBudget())
+            candidates = trie.match(split_route(route)[1:], WorkBudget())
             topic = swap_separators(route[route[0] + 2 :]).decode("utf-8", "surrogateescape")
             recipients = self._recipients[route, publisher] = _group(state, candidates, topic, publisher)
             self._cached_count += 4 + len(recipients)
@@ -261,14 +263,14 @@ def _group(
     state: MqttState, candidates: Iterable[Subscription], topic: str, publisher: str | None
 ) -> list[Recipient]:
     by_recipient: dict[str, list[Subscription]] = {}
-    is_match: dict[str, bool] = {}
+    is_reserved = topic.startswith("$")
     for subscription in candidates:
         topic_filter, client_id = subscription.topic_filter, get_client_id(subscription.session_id)
-        if topic_filter not in is_match:
-            is_match[topic_filter] = matches(strip_share(topic_filter), topic)
+        # The trie takes a literal "*" for a wildcard, and knows no reserved topics. Otherwise it is exact.
+        is_match = not (is_reserved or "*" in topic_filter) or matches(strip_share(topic_filter), topic)
         session = state.sessions.get(client_id)
         if (
-            is_match[topic_filter]
+            is_match
             and (session is None or session.id == subscription.session_id)
             and not (subscription.options & mqtt.NO_LOCAL and client_id == publisher)
         ):

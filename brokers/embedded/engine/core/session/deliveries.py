@@ -41,6 +41,7 @@ The messages read from the last log entry may exceed it.
 """
 MAX_RUNS_PER_ITERATION: Final = 1024
 """Ranges of messages that one queue delivers per event loop iteration. With priorities, each may be one message."""
+RUNS_PER_TIME_CHECK: Final = 128
 
 
 class Deliveries:
@@ -128,7 +129,11 @@ class Deliveries:
             self._record_delivery(consumer, first, stop, redelivered)
             budget -= stop - first
             room -= size
-            if room <= 0 or count == MAX_RUNS_PER_ITERATION:
+            if (
+                room <= 0
+                or count == MAX_RUNS_PER_ITERATION
+                or (not count % RUNS_PER_TIME_CHECK and dispatcher.is_out_of_time())
+            ):
                 budget = 0
                 break
         for (node, number), assigned_pieces in pieces.items():

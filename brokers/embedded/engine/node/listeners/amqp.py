@@ -56,6 +56,7 @@ MAX_CONNECTIONS = 25_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
+LARGE_READ_BYTES = 64 << 10
 MAX_PIPELINED_BYTES = 1 << 20
 """The limit while a login waits. MQTT and STOMP clients may publish before it is answered."""
 HEARTBEAT_CHECK_INTERVAL_S = 0.5
@@ -178,6 +179,13 @@ class AmqpSocket(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.connection.counts.received += len(data)
         self._process(data)
+        if len(data) >= LARGE_READ_BYTES:
+            self._pause_if_behind()
+
+    def _pause_if_behind(self) -> None:
+        """Stop reading at once if input waits. The event loop reads a socket many times before the next flush."""
+        if self.connection.is_paused or self._has_undecoded_input:
+            self._set_reading(False)
 
     def _process(self, data: bytes) -> None:
         connection = self.connection

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -22,6 +23,11 @@ from brokers.environment import env
 
 MAX_FRAMES_PER_BATCH: Final = 256
 """One read can hold 40,000 frames, which take too long for one iteration of the event loop."""
+MAX_REQUEST_BYTES: Final = 16 << 10
+MAX_REQUEST_LINES: Final = 100
+_END_OF_REQUEST: Final = re.compile(rb"\n\r?\n")
+_LONG_HOST: Final = re.compile(rb"\nhost:(?:.|\n[ \t]){300}", re.IGNORECASE)
+"""wsproto decodes this header as IDNA, in quadratic time. It can continue on indented lines."""
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -55,6 +61,9 @@ class WebSocketClient(AmqpSocket):
         super().__init__(*args, **kwargs)
         self._endpoint = endpoint
         self._handshake: H11Handshake | None = H11Handshake(wsproto.ConnectionType.SERVER)
+        self._request = b""
+        self._checked_bytes = 0
+        """The part of ``_request`` that was passed to ``_handshake``."""
         self._frames: wsproto.Connection | None = None
         """Set from the upgrade until the close frame is sent."""
         self._control_output: list[bytes | memoryview] = []
@@ -73,16 +82,18 @@ class WebSocketClient(AmqpSocket):
 
     def _receive(self, data: bytes) -> None:
         if self._handshake is not None:
-            self._upgrade(self._handshake, data)
-            self._limit_unauthenticated_input()
+            self._request += data[: MAX_REQUEST_BYTES + 1 - len(self._request)]
         elif self._frames is not None:
             self._frames.receive_data(data)
-            if not self._has_undecoded_input:
-                self._schedule_decoding()
+        if not self._has_undecoded_input:
+            self._schedule_decoding()
+        self._pause_if_behind()
 
-    def _upgrade(self, handshake: H11Handshake, data: bytes) -> None:
+    def _upgrade(self, handshake: H11Handshake) -> None:
         try:
-            handshake.receive_data(data)
+            head = _check_request(self._request)
+            handshake.receive_data(head[self._checked_bytes :])
+            self._checked_bytes = len(head)
             request = next(handshake.events(), None)
             if not isinstance(request, events.Request):
                 return
@@ -95,7 +106,7 @@ class WebSocketClient(AmqpSocket):
             offered = (name for name in self._endpoint.subprotocols if name in request.subprotocols)
             self._control_output.append(handshake.send(events.AcceptConnection(next(offered, None))))
             self._frames = handshake.connection
-        self._handshake = None
+        self._handshake, self._request = None, b""
 
     def _authorize(self, request: events.Request) -> None:
         """Check the path and the origin. Raise ``RemoteProtocolError`` with the response."""
@@ -117,9 +128,9 @@ class WebSocketClient(AmqpSocket):
         if host != urlsplit(f"//{request.host}").hostname:
             self.connection.certificate_user = ""
 
-    def _schedule_decoding(self) -> None:
+    def _schedule_decoding(self, *, is_deferred: bool = False) -> None:
         self._has_undecoded_input = True
-        self._broker.slice.run(
+        (self._broker.slice.defer if is_deferred else self._broker.slice.run)(
             partial(self.connection.call_isolated, self._decode), WebSocketClient, self.connection.vhost
         )
 
@@ -127,6 +138,10 @@ class WebSocketClient(AmqpSocket):
         """Pass payloads on as they arrive. Both protocols are byte streams, so no message is reassembled."""
         self._has_undecoded_input = False
         self._wake()
+        if self._handshake is not None and not self.connection.is_closed:
+            self._upgrade(self._handshake)
+            self._limit_unauthenticated_input()
+            return
         if self._frames is None or self.connection.is_closed:
             return
         batch = list(islice(self._frames.events(), MAX_FRAMES_PER_BATCH))
@@ -152,7 +167,7 @@ class WebSocketClient(AmqpSocket):
         else:
             self._limit_unauthenticated_input()
         if len(batch) == MAX_FRAMES_PER_BATCH and self._close is None:
-            self._schedule_decoding()
+            self._schedule_decoding(is_deferred=self._broker.slice.is_over)
 
     def _take_output(self) -> list[bytes | memoryview]:
         connection, frames, close = self.connection, self._frames, self._close
@@ -171,6 +186,18 @@ class WebSocketClient(AmqpSocket):
             output.append(frames.send(close or events.CloseConnection(CloseReason.NORMAL_CLOSURE)))
             self._frames = None
         return output
+
+
+def _check_request(data: bytes) -> bytes:
+    """Return the start of an upgrade request, up to its end. Raise ``RemoteProtocolError`` if it is too large."""
+    head = data[: end.end()] if (end := _END_OF_REQUEST.search(data)) else data
+    if len(head) > MAX_REQUEST_BYTES or head.count(b"\n") > MAX_REQUEST_LINES or _LONG_HOST.search(head):
+        raise RemoteProtocolError(
+            f"the request has more than {MAX_REQUEST_BYTES} bytes or {MAX_REQUEST_LINES} lines, "
+            "or its Host header is too long",
+            events.RejectConnection(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE),
+        )
+    return head
 
 
 def _stomp_message(frame: bytes) -> events.Message[Any]:

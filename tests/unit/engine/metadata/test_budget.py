@@ -1,0 +1,129 @@
+"""Large removals take several commands, each of which leaves the same consistent state on all replicas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.metadata import budget, commands
+from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
+from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription, Will
+from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
+from brokers.embedded.engine.node.cluster.metadata_service import MAX_IN_FLIGHT, MetadataService
+from tests.unit.engine.metadata.support import Cluster
+
+SESSION_QUEUE = get_transient_queue("node1")
+
+
+@pytest.fixture(autouse=True)
+def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1000)
+
+
+def commit(cluster: Cluster, command: Command) -> Result:
+    """Apply a command with a budget, and check that a replica that starts from a snapshot agrees."""
+    restored = Metadata()
+    restored.restore(cluster.metadata.snapshot())
+    result = cluster.commit(with_budget(command))
+    restored.apply(commands.decode_command(cluster.log[-1]))
+    assert result.error is None
+    assert restored.snapshot() == cluster.metadata.snapshot()
+    return result
+
+
+def change(cluster: Cluster, item: changes.SessionChange, now_ms: int = 5000) -> list[int]:
+    failures: Any = commit(cluster, changes.build_command([item], now_ms)).value
+    return [code for _, code, _ in failures]
+
+
+def subscribe(cluster: Cluster, client_id: str, count: int) -> None:
+    cluster.commit(commands.declare_queue(QueueInfo("/", SESSION_QUEUE, False, False, None, {}, 0, home=1)))
+    will = Will("old", "", "amq.topic", b"will", b"", 0, False, b"", 60)
+    session = Session(f"{client_id}#12345678", "old", expiry_s=60, will=will)
+    added = [Subscription(session.id, f"a/{n}", 1, 0, "amq.topic", SESSION_QUEUE) for n in range(count)]
+    assert not change(cluster, changes.Connect("/", client_id, "", session, True))
+    assert not change(cluster, changes.Subscribe("/", client_id, "old", added))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        commands.delete_queue("/", "q0"),
+        commands.delete_exchange("/", "x"),
+        commands.delete_queues_of_connection("connection-1"),
+        commands.node_started(1, 7),
+        commands.node_lost(1, 0),
+    ],
+    ids=lambda command: command["op"],
+)
+def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
+    whole, divided = Cluster(), Cluster()
+    for cluster in (whole, divided):
+        client = cluster.client()
+        client.ok(m.ExchangeDeclare("x", "direct", auto_delete=True))
+        for name in ("q2", "q0", "q1"):
+            client.ok(m.QueueDeclare(name, exclusive=True))
+            for number in range(20):
+                client.ok(m.QueueBind(name, "x", str(number)))
+                client.ok(m.ExchangeBind("x", "amq.direct", str(number)))
+    value, results = whole.commit(command).value, [commit(divided, command)]
+    while results[-1].value == UNFINISHED:
+        results.append(commit(divided, command))
+    assert len(results) > 2
+    assert results[-1].value == value
+    expected, actual = (cluster.metadata.state.vhosts["/"] for cluster in (whole, divided))
+    assert (actual.queues, actual.exchanges, actual.size) == (
+        expected.queues,
+        expected.exchanges,
+        expected.size,
+    )
+
+
+def test_a_session_is_never_resumed_with_a_part_of_its_subscriptions(cluster: Cluster) -> None:
+    subscribe(cluster, "c", 20)
+    mqtt = cluster.metadata.state.vhosts["/"].mqtt
+    assert not change(cluster, changes.Delete("/", "c", "old"))
+    assert 0 < len(mqtt.subscriptions["c"]) < 20
+    assert change(cluster, changes.Subscribe("/", "c", "old")) == [404]
+    # Even if the clock of the client's node is behind.
+    connect = changes.Connect("/", "c", "old", Session("c#87654321", "new", expiry_s=60), False)
+    assert change(cluster, connect, now_ms=1) == [405]
+    while change(cluster, connect, now_ms=1):
+        pass
+    assert (mqtt.sessions["c"].id, mqtt.subscriptions) == ("c#87654321", {})
+    assert len(mqtt.due_wills["c"]) == 1
+
+
+def test_an_abandoned_removal_of_a_lost_node_leaves_nothing_incomplete(cluster: Cluster) -> None:
+    subscribe(cluster, "first", 20)
+    subscribe(cluster, "second", 2)
+    mqtt = cluster.metadata.state.vhosts["/"].mqtt
+    assert commit(cluster, commands.node_lost(1, 0)).value == UNFINISHED
+    assert mqtt.sessions["first"].expires_at == 0
+    while "first" in mqtt.sessions:
+        assert not change(cluster, changes.Expire("/", "first", "old", 0))
+    assert {name: len(items) for name, items in mqtt.subscriptions.items()} == {"second": 2}
+
+
+def test_the_backlog_of_a_vhost_does_not_enter_the_log_ahead_of_others(cluster: Cluster) -> None:
+    log: list[bytes] = []
+    results: list[Result] = []
+
+    def forward(payload: bytes) -> bool:
+        log.append(payload)
+        return True
+
+    service = MetadataService(cluster.metadata, 9, forward=forward, on_event=lambda event: None)
+    pending = [service.submit(commands.delete_exchange("/", "x"), results.append, 0) for _ in range(200)]
+    service.submit(commands.set_vhost("other"), results.append, 0)
+    assert len(log) == MAX_IN_FLIGHT + 1
+    assert not service.withdraw(pending[-1])
+    for payload in log:
+        service.apply(payload)
+    assert len(results) == len(log) == 200
