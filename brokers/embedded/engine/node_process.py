@@ -508,14 +508,14 @@ class Node:
             self.broker.slice.run_deferred()
             started_at = time.monotonic()
             self.queues.flush_links()
-            started_at = self.scheduler.slice.record(started_at, "sending publishes and acks to the queues")
-            deadline = started_at + MAX_TURN_S
+            deadline = time.monotonic() + MAX_TURN_S
             self._process(deadline)
             if self.replication.has_unwritten_records:
                 self.replication.write()
                 if self.replication.has_work:
                     self._process(deadline)
-            self.scheduler.slice.record(started_at, "replication and deliveries")
+            if time.monotonic() > started_at + MAX_TURN_S:
+                self.scheduler.slice.record(started_at, "replication, publishes and deliveries")
             self.scheduler.end_turn()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()

@@ -723,10 +723,10 @@ class Queues:
 
     def _run_leaders(self) -> None:
         self._suspicion_count = self._replication.suspicion_count()
-        now, started_at = self.clock(), monotonic()
+        now = self.clock()
         for replica in self._dirty_replicas.take():
             replica.dirty = False
-            self._slice_deadline = started_at + STEP_S
+            self._slice_deadline = monotonic() + STEP_S
             try:
                 self._run_leader(replica, now)
                 if (
@@ -738,7 +738,10 @@ class Queues:
                     self.schedule_leader(replica)
             except Exception as error:
                 report_queue_fault(replica.group, error, self._on_fault)
-            started_at = self._scheduler.slice.record(started_at, "a queue", self._vhost_of(replica.group))
+            if monotonic() > self._slice_deadline:
+                self._scheduler.slice.record(
+                    self._slice_deadline - STEP_S, "a queue", self._vhost_of(replica.group)
+                )
 
     def _pump(self, replica: QueueReplica, leader: QueueLeader, now: int) -> bool:
         """Let a leader deliver messages and publish dead letters. Return whether work remains."""
