@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
+from itertools import count
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -15,7 +16,6 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from brokers.embedded.engine.core.links.frames import FRAME_MAX
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
-from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.management.links import link
 from brokers.embedded.engine.management.links.client import Client, LinkError
 from brokers.embedded.engine.management.links.host import get_tls_context
@@ -48,15 +48,14 @@ def test_weak_passwords_do_not_garble_errors(password: str) -> None:
     assert AmqpUri.parse(f"amqp://app:{password}@east").sanitize(text) == text
 
 
-def test_floods_are_processed_in_separate_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_floods_are_processed_in_separate_iterations() -> None:
     async def run() -> None:
         def turn() -> None:
             scheduler.slice.run_deferred()
             scheduler.end_turn()
 
         scheduler, finished = Scheduler(asyncio.get_running_loop(), turn), [0]
-        scheduler.slice.clock = lambda: 0.0
-        monkeypatch.setattr(TimeSlice, "is_over", True)
+        scheduler.slice.clock = count(0.0).__next__
         current_lane.set(Lane(scheduler, None))
         clients = [receive(HEARTBEAT * 1000) for _ in range(10)]
         for _ in range(100):

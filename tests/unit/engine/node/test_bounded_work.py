@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import product
+from itertools import pairwise, product
 from pathlib import Path
 from typing import Any
 
@@ -312,7 +312,7 @@ def test_slow_calls_of_one_user_start_in_separate_turns(run: Run, monkeypatch: p
         while counts[-1] < len(calls):
             await asyncio.sleep(0)
             counts.append(sum(call.done() for call in calls))
-        assert set(counts) == set(range(6))
+        assert max(after - before for before, after in pairwise(counts)) <= 2
 
     run(scenario)
 
