@@ -59,7 +59,7 @@ async def run(world: World, scenario: str) -> None:
     if scenario == "lagging":
         withhold_metadata(node.applier)
     elif scenario == "time-slices":
-        vars(node.broker.slice)["run"] = lambda action, lane=None: withheld.append(action)
+        vars(node.broker.slice)["run"] = lambda action, lane=None, vhost="": withheld.append(action)
     await change(other, commands.delete_policy("/", "limit"))
     await publish(other)
     if scenario == "restart":
@@ -76,6 +76,8 @@ async def run(world: World, scenario: str) -> None:
         vars(released.broker.slice).pop("run", None)
     for action in withheld:
         action()
+    for released in world.nodes.values():
+        released.applier.on_metadata_applied()
     await world.until(world.is_ready, "all nodes are back")
     await asyncio.sleep(2)
     count = await (await connect(other)).declare("orders", {})

@@ -27,8 +27,7 @@ from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.redrive import check_leader
 from brokers.embedded.engine.node.cluster.rpc import queue_of
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
-from brokers.embedded.engine.node.pacing import Pacer, Turnstile
+from brokers.embedded.engine.node.pacing import Pacer
 from brokers.patterns.wildcards import search_matcher
 
 MAX_COPIED_BYTES = 1 << 20
@@ -47,10 +46,6 @@ RetainedMessage = tuple[int, bytes, bytes, bytes | memoryview]
 
 
 class MqttApi(ManagementApi):
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
-        super().__init__(cluster, messaging)
-        self._turnstile = Turnstile()
-
     async def do_await_retained(self, command: api.AwaitRetained) -> None:
         info = self._vhost(command.vhost).queues.get(topics.RETAINED_QUEUE)
         if info is None or (link := self._queues.links.get(info.group)) is None:
@@ -61,7 +56,7 @@ class MqttApi(ManagementApi):
             await asyncio.sleep(POLL_INTERVAL_S / 4)
 
     async def do_list_mqtt_sessions(self, command: api.ListMqttSessions) -> Listing[MqttSession]:
-        query, pacer = command.query, Pacer(self._turnstile)
+        query, pacer = command.query, Pacer()
         vhost, is_by_backlog = self._vhost(query.vhost), query.sort == "queued"
         backlogs: dict[str, tuple[int, int]] = {}
         if is_by_backlog:
@@ -144,7 +139,7 @@ class MqttApi(ManagementApi):
     async def do_mqtt_backlogs(
         self, command: api.CountMqttBacklogs, queue: LeaderQueue
     ) -> Mapping[str, tuple[int, int]]:
-        index, pacer = queue.leader.dispatcher.recipients, Pacer(self._turnstile)
+        index, pacer = queue.leader.dispatcher.recipients, Pacer()
         if index is None or queue.leader.is_read_only:
             raise conflict(f"queue {queue.info.name!r} serves no MQTT sessions on this site")
         heap: list[tuple[tuple[int, int], bytes]] = []
@@ -178,9 +173,7 @@ class MqttApi(ManagementApi):
         index, size = await self._await_index(queue), 0
         rows: list[Message] = []
         after = b"".join(index.sorted_keys[: command.first][-1:])
-        async for _, message in self._scan_retained(
-            queue, index, topic_filter, after, Pacer(self._turnstile)
-        ):
+        async for _, message in self._scan_retained(queue, index, topic_filter, after, Pacer()):
             if message is None:
                 continue
             position, route, header, body = message
@@ -213,7 +206,7 @@ class MqttApi(ManagementApi):
             check_leader(queue.replica, queue.leader)
 
     async def do_copy_retained(self, command: api.CopyRetained, queue: LeaderQueue) -> api.CopiedPage:
-        index, pacer = await self._await_index(queue), Pacer(self._turnstile)
+        index, pacer = await self._await_index(queue), Pacer()
         target = queue_of(
             self._state, api.QueueCommand(vhost=command.vhost, name=command.subscriptions[0].queue)
         )

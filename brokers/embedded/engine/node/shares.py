@@ -24,7 +24,12 @@ from brokers.embedded.engine.core.metadata.changes.mqtt import Connect, SessionC
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.embedded.engine.core.metadata.topology_size import QUEUE_MEMORY_BYTES, estimate_binding_memory
+from brokers.embedded.engine.core.metadata.topology_size import (
+    BINDING_MEMORY_BYTES,
+    MEMORY_PER_ROW_BYTE,
+    QUEUE_MEMORY_BYTES,
+    measure_resource,
+)
 from brokers.embedded.engine.node.cluster.peers import JSON
 from brokers.embedded.engine.node.queues.replicas import DurableReplica
 from brokers.embedded.engine.node.scheduler import Phase
@@ -189,8 +194,8 @@ class Shares:
         vhost, size = self._metadata.state.vhosts.get(change.vhost), 0
         if vhost is not None and isinstance(change, Subscribe):
             known = vhost.mqtt.subscriptions.get(change.client_id, ())
-            added = (item.topic_filter for item in change.added if item not in known)
-            size = sum(3 * estimate_binding_memory(name.replace("/", ".")) for name in added)
+            added = (item.to_binding(vhost.name) for item in change.added if item not in known)
+            size = sum(BINDING_MEMORY_BYTES + MEMORY_PER_ROW_BYTE * measure_resource(item) for item in added)
         elif vhost is not None and isinstance(change, Connect):
             previous = vhost.mqtt.find(change.client_id)
             size = change.session.size - (previous.size if previous else 0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from itertools import count
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -19,20 +20,21 @@ from brokers.embedded.engine.management.links import link
 from brokers.embedded.engine.management.links.client import Client, LinkError
 from brokers.embedded.engine.management.links.host import get_tls_context
 from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
-from brokers.embedded.engine.node.pacing import Turnstile
+from brokers.embedded.engine.node.pacing import Lane, current_lane
+from brokers.embedded.engine.node.scheduler import Scheduler
 
 
-def receive(data: bytes, turnstile: Turnstile, owner: Owner | None = None) -> Client:
+def receive(data: bytes, owner: Owner | None = None) -> Client:
     reader = asyncio.StreamReader()
     reader.feed_data(data)
     reader.feed_eof()
-    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), turnstile, owner)
+    return Client(reader, Mock(), AmqpUri.parse("amqp://app:hunter%402@east"), owner)
 
 
 def test_remote_texts_have_no_password_or_control_character() -> None:
     async def run() -> None:
         methods = m.ConnectionBlocked("wrong\0hunter@2"), m.ConnectionClose(403, "wrong\x1bhunter@2")
-        client = receive(b"".join(method_frame(0, method) for method in methods), Turnstile())
+        client = receive(b"".join(method_frame(0, method) for method in methods))
         with pytest.raises(LinkError, match=r"^wrong \*+$"):
             await client.wait_for_failure()
         assert client.blocked_reason.endswith("wrong ********")
@@ -48,8 +50,14 @@ def test_weak_passwords_do_not_garble_errors(password: str) -> None:
 
 def test_floods_are_processed_in_separate_iterations() -> None:
     async def run() -> None:
-        turnstile, finished = Turnstile(), [0]
-        clients = [receive(HEARTBEAT * 1000, turnstile) for _ in range(10)]
+        def turn() -> None:
+            scheduler.slice.run_deferred()
+            scheduler.end_turn()
+
+        scheduler, finished = Scheduler(asyncio.get_running_loop(), turn), [0]
+        scheduler.slice.clock = count(0.0).__next__
+        current_lane.set(Lane(scheduler, None))
+        clients = [receive(HEARTBEAT * 1000) for _ in range(10)]
         for _ in range(100):
             await asyncio.sleep(0)
             finished.append(sum(bool(client.error) for client in clients))
@@ -64,7 +72,7 @@ def test_a_large_message_waits_until_it_fits_in_the_share_of_the_link() -> None:
         method = method_frame(1, m.BasicReturn(312, "", "", ""))[7:-1]
         frames = content_frames(1, method, encode_header(BasicProperties(), len(body)), body, FRAME_MAX)
         account.create_owner("/", "link").reserve_message(1)
-        client = receive(b"".join(frames), Turnstile(), account.create_owner("/", "link"))
+        client = receive(b"".join(frames), account.create_owner("/", "link"))
         client.on_message = on_message = Mock()
         for _ in range(100):
             await asyncio.sleep(0)

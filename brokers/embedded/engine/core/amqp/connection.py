@@ -31,7 +31,6 @@ from brokers.embedded.engine.core.amqp.limits import (
     CONNECTION_BYTES,
     INCLUDED_STATE_BYTES,
     LARGE_BYTES,
-    TIME_SLICE_S,
     TLS_BYTES,
     UNACKED_BYTES,
 )
@@ -40,6 +39,7 @@ from brokers.embedded.engine.core.amqp.scanner import scan
 from brokers.embedded.engine.core.client import Counts
 from brokers.embedded.engine.core.histograms import Histogram
 from brokers.embedded.engine.core.metadata.authorization import MqttClient, Principal
+from brokers.embedded.engine.core.pacing import TIME_SLICE_S
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -420,7 +420,7 @@ class Connection:
             return
         self._pending_close = reason
         self.suspend_deliveries()
-        self.broker.slice.run(partial(self.call_isolated, self.close, reason))
+        self.broker.slice.run(partial(self.call_isolated, self.close, reason), vhost=self.vhost)
 
     @property
     def is_close_pending(self) -> bool:
@@ -540,6 +540,7 @@ class Connection:
             self._ignores_input = True
             self._deadline = self.now + self.settings.silent_close_delay
             return
+        time_slice.record(self._input_started_at, "client input", self.vhost)
         if consumed < len(buf) and not self.is_closed:
             self._read_buffer.put_back(buf[consumed:], needed)
             # An MQTT packet has a whole body. An AMQP frame is part of a message that is already admitted.
@@ -651,6 +652,10 @@ class Connection:
 
         return done
 
+    def defer(self, callback: Callable[[], None]) -> None:
+        """Continue this client's work with ``callback`` in a later time slice."""
+        self.broker.slice.defer(partial(self.call_isolated, callback), self.user, self.vhost)
+
     def defer_input(self) -> None:
         """Defer the remaining input to a later event loop iteration, because the time slice is used up."""
         self._is_expensive = self.broker.slice.clock() >= self._input_started_at + TIME_SLICE_S
@@ -660,8 +665,8 @@ class Connection:
         self.is_stalled = True
         # Expensive publishers must not delay other users, nor the same user's connections that do little.
         owner = self.user or crc32(self.source.encode()) % MAX_LOGIN_LANES
-        lane = (owner, self.vhost, self._is_expensive, PUBLISH in self._read_buffer)
-        self.broker.slice.defer(self._resume_after_slice, lane)
+        lane = (owner, self._is_expensive, PUBLISH in self._read_buffer)
+        self.broker.slice.defer(self._resume_after_slice, lane, self.vhost)
 
     def _resume_after_slice(self) -> None:
         self.is_stalled = False

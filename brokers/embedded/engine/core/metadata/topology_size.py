@@ -30,23 +30,21 @@ MAX_USER_ROOM_FACTOR = 8
 """The MQTT sessions of one user may be this many times as large as the room that they leave to the others."""
 QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
 """The usual size of a row without its names and its table."""
+WORD_BYTES, FREE_WORDS = 400, 8
+"""Added for each word of a binding key after the first few, because each word is a node of a topic trie."""
 VALUE_BYTES = 16
 """Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
 MEMORY_PER_ROW_BYTE = 3
-QUEUE_MEMORY_BYTES, BINDING_MEMORY_BYTES, WORD_MEMORY_BYTES = 18_000, 1000, 400
-"""The memory that a queue, a binding and each word of its key need beyond that, as measured on an idle node."""
-
-
-def estimate_binding_memory(routing_key: str) -> int:
-    """Return the bytes that a binding takes in the indexes. A topic trie has a node for each word."""
-    return BINDING_MEMORY_BYTES + WORD_MEMORY_BYTES * routing_key.count(".")
+QUEUE_MEMORY_BYTES, BINDING_MEMORY_BYTES = 18_000, 1500
+"""The memory that a queue and a binding need beyond that, as measured on an idle node."""
 
 
 def measure_resource(resource: QueueInfo | Exchange | Binding) -> int:
     """Return the size of a queue, exchange or binding in bytes, without its policies."""
     if isinstance(resource, Binding):
         names = resource.vhost, resource.source, resource.destination, resource.routing_key
-        return BINDING_BYTES + len(to_compact_json(names)) + _measure_table(resource.arguments)
+        word_bytes = WORD_BYTES * max(0, resource.routing_key.count(".") + 1 - FREE_WORDS)
+        return BINDING_BYTES + len(to_compact_json(names)) + word_bytes + _measure_table(resource.arguments)
     size = len(to_compact_json((resource.vhost, resource.name)))
     if isinstance(resource, Exchange):
         return EXCHANGE_BYTES + size + _measure_table(resource.arguments)

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.engine.core.links.frames import FRAME_MAX, MESSAGE_CHANNEL, FrameReader, Message
 from brokers.embedded.engine.core.links.uri import AmqpUri
-from brokers.embedded.engine.node.pacing import Pacer, Turnstile
+from brokers.embedded.engine.node.pacing import Pacer
 
 REPLY_TIMEOUT_S: Final = 30
 CHUNK_BYTES: Final = 256 << 10
@@ -68,12 +68,11 @@ class Client:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         uri: AmqpUri,
-        turnstile: Turnstile,
         owner: Owner | None = None,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
         self._transport, self._sanitize = writer.transport, uri.sanitize
-        self._turnstile = turnstile
+        self._pacer = Pacer()
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")
         self._owner.evict = self._evict
@@ -239,16 +238,15 @@ class Client:
 
     async def _handle_input(self, data: bytes) -> bool:
         """Handle the result of one read. Return False at the end of the stream."""
-        if len(data) > FRAME_MIN_SIZE:
-            await self._turnstile.wait()
-        self._silent_s, pacer = 0.0, Pacer(self._turnstile)
+        self._silent_s = 0.0
+        await self._pacer.pace()
         for channel, item in self._frames.feed(data):
             if isinstance(item, Message):
                 self._reply_wait_s = 0.0  # On a slow network, a reply waits behind the deliveries.
                 self.on_message(item)
             else:
                 self._on_method(channel, item)
-            await pacer.pace()
+            await self._pacer.pace()
         return bool(data)
 
     async def _reserve_memory(self) -> None:

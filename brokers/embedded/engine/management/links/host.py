@@ -33,7 +33,6 @@ from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.listeners.broker import CAPABILITIES
 from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
-from brokers.embedded.engine.node.pacing import Turnstile
 from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.resolver import Lookups, connect_first, resolve
@@ -50,8 +49,7 @@ class LinkHost(Component):
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener) -> None:
         super().__init__(cluster, messaging)
         self._listener = listener
-        # All links share these, so that the duration of an event loop iteration does not grow with their number.
-        self._reads, self._dials = Turnstile(), Turnstile(DIAL_INTERVAL_S)
+        self._dial_lock = asyncio.Lock()
         self._lookups = Lookups(MAX_DNS_THREADS)
         self._tls_loader = ThreadPoolExecutor(1, "link-tls")  # Snapshots and repairs need the default pool.
         self.metadata, self.local, self.queues = cluster.metadata, cluster.local, messaging.queues
@@ -59,6 +57,7 @@ class LinkHost(Component):
         # A link between two remote brokers is not bound by a lower limit for this node's publishers.
         default_limit = ResourceLimits(self._alarms.memory_limit, 0).max_message_bytes
         self._max_message_bytes = max(default_limit, self._listener_config.connection.max_message_size)
+        self.scheduler = cluster.scheduler
 
     @property
     def cluster_name(self) -> str:
@@ -97,7 +96,8 @@ class LinkHost(Component):
         if vhost.startswith(CONSOLE_VHOST):
             raise LinkError(f"access to vhost '{vhost}' refused")
         if not uri.is_local:
-            await self._dials.wait()
+            async with self._dial_lock:
+                await asyncio.sleep(DIAL_INTERVAL_S)
         memory = self.memory.create_owner(parameter.vhost, "link", parameter.name)
         if memory.is_over_share(CLIENT_BYTES):
             raise LinkError("the links of the virtual host use their share of this node's memory")
@@ -140,7 +140,7 @@ class LinkHost(Component):
         """Connect through a socket pair, so that the node serves, limits and lists the link like any client."""
         ours, theirs = socket.socketpair()
         streams = await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES)
-        client = Client(*streams, uri, self._reads, memory)
+        client = Client(*streams, uri, memory)
         admission = self._listener.limiter.admit("127.0.0.1", client.abort)
         try:
             if admission is None:
@@ -183,7 +183,7 @@ class LinkHost(Component):
                 raise LinkError(
                     "only an administrator's link can log in as a user that is limited to loopback"
                 )
-        return Client(reader, writer, uri, self._reads, memory, self._max_message_bytes)
+        return Client(reader, writer, uri, memory, self._max_message_bytes)
 
 
 def _build_login(uri: AmqpUri, properties: Table) -> m.ConnectionStartOk:

@@ -66,12 +66,16 @@ class Applier:
             self._queues.on_entries(group, entries, self._scheduler.now(), self._directory.last_contact)
             return
         for entry in entries:
+            started_at = self._scheduler.slice.clock()
             self._lease.applying(entry.index)
             if entry.kind == KIND_DATA and (boot := self._service.apply(entry.payload)) is not None:
                 for node in self._metadata.state.nodes.values():
                     if node.boot == boot:
                         self._lease.record_submitter(node.id)
             self._snapshots.metadata_applied(entry.index)
+            self._scheduler.slice.record(started_at, "a metadata command")
+
+    def on_metadata_applied(self) -> None:
         self._lease.applied()
         self._broker.requests.resume()
 
@@ -104,7 +108,9 @@ class Applier:
             if event.reason is events.Reason.NODE_GONE:
                 self._broker.topology.close_owner(event.info)
             # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
-            self._broker.slice.run(partial(self._lifecycle.queue_deleted, event.info, event.reason))
+            self._broker.slice.run(
+                partial(self._lifecycle.queue_deleted, event.info, event.reason), vhost=event.info.vhost
+            )
         elif isinstance(event, events.NodeChanged):
             self._machines.on_nodes_changed()
             self._check_replaced(event.node)

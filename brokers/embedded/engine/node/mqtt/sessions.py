@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
@@ -24,6 +23,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
 from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
+from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 MAX_COMMAND_WEIGHT = 256
 """A command is closed when its changes have this weight. See ``weigh``."""
 BYTES_PER_WEIGHT: Final = 4096
+LEVELS_PER_WEIGHT: Final = 32
 WILL_WAIT_S: Final = 2.0
 """Maximum wait for a client's previous will, so that an unavailable queue does not block its login."""
 
@@ -51,8 +52,9 @@ WILL_WAIT_S: Final = 2.0
 def weigh(change: SessionChange) -> int:
     """Return the cost of storing and applying a change, as a multiple of that of a small one."""
     if isinstance(change, Subscribe):
-        removed = change.removed_filters
-        return 1 + len(change.added) + len(removed) + sum(map(len, removed)) // BYTES_PER_WEIGHT
+        filters = [*(item.topic_filter for item in change.added), *change.removed_filters]
+        text = "".join(filters)
+        return 1 + len(filters) + len(text) // BYTES_PER_WEIGHT + text.count("/") // LEVELS_PER_WEIGHT
     if isinstance(change, SaveRetainedFilters):
         return 1 + 8 * len(change.checksums) // BYTES_PER_WEIGHT
     if isinstance(change, Connect):
@@ -84,7 +86,7 @@ class MqttSessions:
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
         self._scheduler, self._clock = cluster.scheduler, cluster.clock
         self._broker = broker
-        self._changes: deque[tuple[SessionChange, CompletionCallback]] = deque()
+        self._changes: FairQueue[tuple[SessionChange, CompletionCallback]] = FairQueue()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
@@ -118,16 +120,16 @@ class MqttSessions:
             release()
             done(error)
 
-        self._changes.append((change, finish))
+        self._changes.append((change, finish), change.vhost)
         if not self._is_committing:
             self._is_committing = True
             self._scheduler.loop.call_soon(self._commit)
 
     def _commit(self) -> None:
-        """Commit the next batch. Only one is in flight, which keeps the changes in order."""
+        """Commit the next batch. Only one is in flight, which keeps each virtual host's changes in order."""
         batch, weight = [], 0
-        while self._changes and weight < MAX_COMMAND_WEIGHT:
-            batch.append(self._changes.popleft())
+        while self._changes.count and weight < MAX_COMMAND_WEIGHT:
+            batch.append(self._changes.pop())
             weight += weigh(batch[-1][0])
         self._is_committing = bool(batch)
 
@@ -163,7 +165,9 @@ class MqttSessions:
 
         def on_declared(reply: object) -> None:
             for waiter in self._declarations.pop((vhost, name)):
-                self._broker.slice.run(partial(waiter, reply if isinstance(reply, AmqpError) else None))
+                self._broker.slice.run(
+                    partial(waiter, reply if isinstance(reply, AmqpError) else None), vhost=vhost
+                )
 
         if len(waiters) == 1:
             method = QueueDeclare(
@@ -188,7 +192,7 @@ class MqttSessions:
             if now < deadline and self._has_due_wills(vhost, client_id):
                 self._will_waiters.append(waiter)
             else:
-                self._broker.slice.run(partial(done, None))
+                self._broker.slice.run(partial(done, None), vhost=vhost)
 
     def copy_retained(
         self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
