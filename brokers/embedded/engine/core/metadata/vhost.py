@@ -75,12 +75,8 @@ class VHost:
         """Return the bytes of memory that the topology takes on each node."""
         queue_count = len(self.queues) + len(self.delay_queues)
         row_bytes = MEMORY_PER_ROW_BYTE * (self._resource_bytes + self._policy_bytes)
-        return (
-            QUEUE_MEMORY_BYTES * queue_count
-            + BINDING_MEMORY_BYTES * len(self._bindings)
-            + row_bytes
-            + 2 * self.mqtt.size
-        )
+        index_bytes = QUEUE_MEMORY_BYTES * queue_count + BINDING_MEMORY_BYTES * len(self._bindings)
+        return index_bytes + row_bytes + 2 * self.mqtt.size
 
     @property
     def size(self) -> int:

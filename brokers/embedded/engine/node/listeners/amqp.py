@@ -60,7 +60,6 @@ MAX_CONNECTIONS = 25_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
 """High enough for the clients behind one NAT or proxy to reconnect all at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
-LARGE_READ_BYTES = 64 << 10
 MAX_PIPELINED_BYTES = 1 << 20
 """The limit while a login waits. MQTT and STOMP clients may publish before it is answered."""
 HEARTBEAT_CHECK_INTERVAL_S = 0.5
@@ -195,15 +194,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self.data_received(bytes(_read_buffer[:nbytes]))
-        if nbytes >= READ_BYTES_RANGE[0] and (self.connection.is_paused or self._has_undecoded_input):
-            self._set_reading(
-                self.connection.is_closed
-            )  # The loop would read many more times before a flush.
 
     def data_received(self, data: bytes) -> None:
         self.connection.counts.received += len(data)
         self._process(data)
-        if len(data) >= LARGE_READ_BYTES:
+        if len(data) >= READ_BYTES_RANGE[0]:
             self._pause_if_behind()
 
     def _pause_if_behind(self) -> None:
