@@ -113,6 +113,7 @@ nav:
       - changelog.md
   - Concepts:
       - guarantees.md
+      - isolation.md
       - architecture.md
       - partitions.md
       - security.md
