@@ -91,7 +91,7 @@ def bench_deliver(size: int, *, spread: int = 1, messages: int = 10_000, batch: 
             consumer.deliver(deliveries)
             b"".join(client.connection.take_output())
         elapsed = perf_counter() - started
-        client.connection.channels[1].unacked.take_all()
+        client.connection.channels[1].unacked.clear()
         return elapsed
 
     return best_us_per_message(run, messages)

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp import unacked
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.errors import exclusive_use, no_queue
@@ -232,6 +233,30 @@ def test_delivery_tags_are_per_channel_and_multiple_ack_spans_consumers() -> Non
     client.exchange(m.BasicAck(3, True))
     assert client.broker.settled() == [("one", 0, ACK), ("one", 1, ACK), ("two", 0, ACK)]
     assert (first.unsettled, second.unsettled) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("method", "outcome"),
+    [
+        (m.BasicAck(10, True), ACK),
+        (m.BasicNack(0, True, False), REJECT),
+        (m.BasicRecoverAsync(True), REQUEUE),
+    ],
+)
+def test_large_settlement_continues_in_later_slices_and_precedes_the_close(
+    method: m.Method, outcome: Outcome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unacked, "MAX_SETTLED_PER_STEP", 3)
+    client, (consumer,) = client_with_consumers()
+    consumer.deliver([delivery(position) for position in range(10)])
+    client.output()
+    client.receive(method_frame(1, method) + method_frame(0, m.ConnectionClose()))
+    assert len(client.broker.settled()) == 3
+    assert client.connection.is_running
+    while client.broker.slice.run_deferred():
+        pass
+    assert client.broker.settled() == [("t", position, outcome) for position in range(10)]
+    assert not client.connection.is_running
 
 
 def test_recover_requeues_all_deliveries_and_replies() -> None:

@@ -88,6 +88,7 @@ class Channel:
         """Set in transaction mode, which disables the frame scanner's fast path for publishes and acks."""
         self.consumers: dict[str, Consumer] = {}
         self.unacked = Unacked()
+        self._is_settling = False
         self.ack_timeout = AckTimeoutMonitor()
         self.delivered = 0
         """The last delivery tag issued."""
@@ -132,8 +133,9 @@ class Channel:
 
     @property
     def has_held_input(self) -> bool:
-        """True if frames or a complete message wait for the broker."""
-        return bool(self._backlog) or (self._assembly is not None and self._assembly.is_complete)
+        """True if frames, a complete message or a part of a settlement wait for the broker."""
+        is_assembled = self._assembly is not None and self._assembly.is_complete
+        return bool(self._backlog) or is_assembled or (self._is_settling and self._busy is not None)
 
     def queues_in_use(self) -> Iterator[str]:
         """Return the queues that the channel consumes from or holds messages of now, with repetitions."""
@@ -299,7 +301,7 @@ class Channel:
         finally:
             self._is_draining = False
             self._update_ready()
-        if self.connection.account is not None and not self.has_held_input:
+        if self.connection.may_hold_input and not self.has_held_input:
             self.connection.on_channel_drained()
 
     def _account_backlog(self, delta_bytes: int) -> None:
@@ -565,6 +567,19 @@ class Channel:
         """Forward the client's ack, nack or reject to the queues."""
         for consumer, positions in groups:
             self.settle_one(consumer, positions, outcome)
+
+    def settle_tag(self, tag: int, multiple: bool, outcome: Outcome) -> None:
+        """Settle the delivery ``tag``, or all up to it. If there are very many, later input waits for it."""
+        self.settle(self.unacked.take(tag, multiple), outcome)
+        self._is_settling = tag in self.unacked
+        if self._is_settling:
+            self.connection.has_paced_settlements = True
+            self.connection.defer(partial(self._continue_settling, self.begin_wait(), tag, outcome))
+
+    def _continue_settling(self, finish: Callable[[], bool], tag: int, outcome: Outcome) -> None:
+        if finish():
+            self.settle_tag(tag, True, outcome)
+        self.resume()
 
     def settle_one(self, consumer: Consumer, positions: list[int], outcome: Outcome) -> None:
         """Settle one consumer's messages, and pass the freed shared prefetch to waiting consumers."""

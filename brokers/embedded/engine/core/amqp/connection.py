@@ -193,6 +193,7 @@ class Connection:
         self.owner = broker.memory.create_owner(BEFORE_LOGIN, "connection", peer)
         """Is charged with all of the connection's memory by ``update_memory``."""
         self._buffered_bytes = self._unacked_bytes = 0
+        self.has_paced_settlements = False
         self._awaited_bytes = 0
         """The size of the next message while it waits for memory."""
         self._reserved_bytes = 0
@@ -274,8 +275,12 @@ class Connection:
 
     @property
     def _has_held_input(self) -> bool:
-        """True if messages may be waiting for the HTTP backend. Closing now would discard them."""
-        return self.account is not None and any(channel.has_held_input for channel in self.channels.values())
+        return self.may_hold_input and any(channel.has_held_input for channel in self.channels.values())
+
+    @property
+    def may_hold_input(self) -> bool:
+        """True if input can wait for the HTTP backend or for a large settlement. Closing would discard it."""
+        return self.account is not None or self.has_paced_settlements
 
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the socket. Invalid client input never raises an exception."""

@@ -294,8 +294,10 @@ def _send_get_ok(channel: Channel, holder: Consumer, delivery: Delivery, ready: 
 def _settle(channel: Channel, tag: int, multiple: bool, outcome: Outcome) -> None:
     if channel.tx is not None:
         channel.tx.settle(channel.unacked, tag, multiple, outcome)
-    else:
-        channel.settle(channel.unacked.take(tag, multiple), outcome)
+    elif tag or not multiple:
+        channel.settle_tag(tag, multiple, outcome)
+    elif channel.unacked:  # Tag 0 means all.
+        channel.settle_tag(next(reversed(channel.unacked)), True, outcome)
 
 
 def _ack(channel: Channel, method: m.BasicAck) -> None:
@@ -315,9 +317,10 @@ def _reject(channel: Channel, method: m.BasicReject) -> None:
 def _recover(channel: Channel, method: m.BasicRecover | m.BasicRecoverAsync) -> None:
     if not method.requeue:
         raise errors.not_implemented("requeue=false")
-    unacked = channel.unacked
-    groups = unacked.take_all() if channel.tx is None else channel.tx.recover(unacked)
-    channel.settle(groups, Outcome.REQUEUE)
+    if channel.tx is None:
+        _settle(channel, 0, True, Outcome.REQUEUE)
+    else:
+        channel.settle(channel.tx.recover(channel.unacked), Outcome.REQUEUE)
     if isinstance(method, m.BasicRecover):
         channel.send(m.BasicRecoverOk())
 

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.channel import Channel
     from brokers.embedded.engine.core.amqp.consumer import Consumer
 
+MAX_SETTLED_PER_STEP = 65_536
+"""More than the largest prefetch count. A multiple ack or nack that covers more continues in later time slices."""
+
 PositionGroups = list[tuple["Consumer", list[int]]]
 """Queue positions grouped by consumer."""
 
@@ -45,18 +48,18 @@ class Unacked(dict[int, tuple["Consumer", int]]):
     def take(self, tag: int, multiple: bool) -> PositionGroups:
         """Remove and return the deliveries that an ack, nack or reject settles.
 
-        Tag 0 with ``multiple`` means all.
-
-        Raise ``AmqpError`` 406 if ``tag`` is unknown.
+        If ``tag`` is still unacked afterward, only the first of very many were taken. Raise ``AmqpError`` 406 if
+        ``tag`` is unknown.
         """
-        if multiple and tag == 0:
-            return self.take_all()
         if tag not in self:
             raise unknown_delivery_tag(tag)
         if not multiple:
             consumer, position = self.pop(tag)
             return [(consumer, [position])]
-        low, self._lowest_tag = self._lowest_tag, tag + 1
+        low = self._lowest_tag
+        if len(self) > MAX_SETTLED_PER_STEP:
+            tag = min(tag, low + MAX_SETTLED_PER_STEP - 1)
+        self._lowest_tag = tag + 1
         tags: Iterable[int] = range(low, tag + 1)
         if tag - low > 4 * len(self):
             tags = [held_tag for held_tag in self if held_tag <= tag]
@@ -66,13 +69,6 @@ class Unacked(dict[int, tuple["Consumer", int]]):
         """Remove and return the deliveries with these ``tags``, ignoring unknown tags."""
         entries = filter(None, map(self.pop, tags, repeat(None)))
         return list(_group_by_consumer(entries).items())
-
-    def take_all(self) -> PositionGroups:
-        groups = list(self.positions().items())
-        if self:
-            self._lowest_tag = next(reversed(self)) + 1
-        self.clear()
-        return groups
 
     def positions(self) -> dict[Consumer, list[int]]:
         """Return the queue positions of all unacked messages, grouped by consumer."""
