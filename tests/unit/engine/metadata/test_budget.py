@@ -11,6 +11,7 @@ from brokers.embedded.engine.core.metadata import budget, commands
 from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.events import ExchangeUnused
 from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription, Will
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -34,6 +35,12 @@ def commit(cluster: Cluster, command: Command) -> Result:
     restored.apply(commands.decode_command(cluster.log[-1]))
     assert result.error is None
     assert restored.snapshot() == cluster.metadata.snapshot()
+    for event in result.events:
+        if isinstance(event, ExchangeUnused):  # The metadata leader does this.
+            while (
+                commit(cluster, commands.delete_exchange(event.vhost, event.name, True)).value == UNFINISHED
+            ):
+                pass
     return result
 
 

@@ -351,6 +351,28 @@ def test_a_deletion_in_parts_is_answered_when_it_is_complete(
     run(scenario)
 
 
+def test_auto_delete_exchanges_are_removed_in_parts(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1000)
+
+    async def scenario(broker: Broker) -> None:
+        client, state = await broker.connect(), broker.node.metadata.state
+        vhost, names = state.vhosts["/"], [f"x{number}" for number in range(20)]
+        await client.call(*(m.ExchangeDeclare(name, auto_delete=True) for name in names))
+        await client.call(*(m.ExchangeBind(*pair) for pair in pairwise(names)))
+        await client.call(*(m.ExchangeBind("x5", "amq.direct", name) for name in names))
+        await client.call(m.QueueDeclare("q", exclusive=True), m.QueueBind("q", "x0"))
+        results: list[Any] = []
+        binding = Binding("/", "x0", ResourceKind.QUEUE, "q", "")
+        broker.node.broker.topology.submit(
+            commands.unbind(binding, vhost.queues["q"].exclusive or ""), results.append
+        )
+        await until(lambda: results)
+        assert 1 < len(results[0].events[0].removed) < 10
+        await until(lambda: not (vhost.bindings or vhost.exchanges.keys() & names))
+
+    run(scenario)
+
+
 def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         for declare in (m.QueueDeclare, m.ExchangeDeclare):

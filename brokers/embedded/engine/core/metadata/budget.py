@@ -6,12 +6,12 @@ repeats it. All replicas remove the same part, because snapshots retain the orde
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from math import inf
 from typing import Final
 
 from brokers.embedded.engine.core.metadata.commands import Command
-from brokers.embedded.engine.core.metadata.topology import Binding
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange
 from brokers.embedded.engine.core.metadata.topology_size import measure_resource
 
 MAX_REMOVED_BYTES = 128 << 10
@@ -40,3 +40,23 @@ class RemovalBudget:
             self.remaining_bytes -= measure_resource(binding)
             taken.append(binding)
         return taken
+
+
+class CascadeBudget(RemovalBudget):
+    """Limits the auto-delete exchanges that one command removes, each of which can leave further ones unused."""
+
+    def __init__(self) -> None:
+        self.restart({})
+
+    def restart(self, command: Command) -> None:
+        super().__init__(command)
+        self.postponed: list[Exchange] = []
+        """The unused exchanges that did not fit. The metadata leader deletes them with later commands."""
+
+    def admit(self, exchange: Exchange, incoming: Collection[Binding]) -> bool:
+        """Charge the removal of an exchange and return True, or postpone it."""
+        is_admitted = self.remaining_bytes > 0 and len(self.take(incoming)) == len(incoming)
+        self.remaining_bytes -= measure_resource(exchange)
+        if not is_admitted:
+            self.postponed.append(exchange)
+        return is_admitted

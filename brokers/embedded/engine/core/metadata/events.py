@@ -48,6 +48,14 @@ class QueueDeleted:
 
 
 @dataclass(frozen=True, slots=True)
+class ExchangeUnused:
+    """An auto-delete exchange has lost its last binding, but its removal did not fit in the command's budget."""
+
+    vhost: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class DefinitionsChanged:
     """A vhost's exchanges, bindings, limits or metadata, or a global parameter, changed.
 
@@ -142,6 +150,7 @@ Event = (
     | QueueChanged
     | QueueDeleted
     | DefinitionsChanged
+    | ExchangeUnused
     | TracingChanged
     | VHostCreated
     | VHostDeleted

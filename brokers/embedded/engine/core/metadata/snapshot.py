@@ -200,7 +200,7 @@ def _load(value: dict[str, Any]) -> MetadataState:
 
 
 def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
-    vhost = VHost(value["name"], value["description"], value["tags"])
+    vhost = VHost(value["name"], value["description"], value["tags"], state.cascade)
     state.vhosts[vhost.name] = vhost
     vhost.limits = dict(value["limits"])
     vhost.default_queue_type = value["default_queue_type"]

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from brokers.embedded.engine.cluster_format import OLDEST_FORMAT
 from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.metadata.budget import CascadeBudget
 from brokers.embedded.engine.core.metadata.events import (
     Event,
     QueueChanged,
@@ -77,6 +78,7 @@ class MetadataState:
         """Groups whose replica set has changed since they were created."""
         self.site = Site()
 
+        self.cascade = CascadeBudget()
         self.checkpoint_count = 0
         """The link checkpoints that were applied since this state was loaded."""
         self.by_group: dict[int, QueueInfo] = {}

@@ -29,7 +29,13 @@ from brokers.embedded.engine.core.metadata.budget import RemovalBudget
 from brokers.embedded.engine.core.metadata.changes import CHANGES, Change, is_replicated_change
 from brokers.embedded.engine.core.metadata.changes.mqtt import end_unbound_sessions
 from brokers.embedded.engine.core.metadata.commands import Command
-from brokers.embedded.engine.core.metadata.events import Event, MqttSessionsChanged, NodeChanged, NodeRemoved
+from brokers.embedded.engine.core.metadata.events import (
+    Event,
+    ExchangeUnused,
+    MqttSessionsChanged,
+    NodeChanged,
+    NodeRemoved,
+)
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.sessions import CachedResult, StaleCommand
 from brokers.embedded.engine.core.metadata.state import MetadataState
@@ -102,9 +108,11 @@ class Metadata:
     def _apply_change(self, change: Change, command: Command) -> Result:
         if not self.state.site.is_writable and is_replicated_change(command):
             return Result(errors.precondition_failed(self.state.site.refusal()))
+        self.state.cascade.restart(command)
         try:
             value, events = change(self.state, command)
             events += end_unbound_sessions(self.state, events, RemovalBudget(command))
+            events += (ExchangeUnused(item.vhost, item.name) for item in self.state.cascade.postponed)
         except AmqpError as error:
             return Result(error)
         except ValueError as error:

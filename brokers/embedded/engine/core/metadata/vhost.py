@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, TypeVar
 
+from brokers.embedded.engine.core.metadata.budget import CascadeBudget
 from brokers.embedded.engine.core.metadata.mqtt import MqttState
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.metadata.policies import Policy
@@ -36,7 +37,10 @@ from brokers.embedded.engine.core.routing.tables import RoutingTable, create_tab
 
 
 class VHost:
-    def __init__(self, name: str, description: str = "", tags: Iterable[str] = ()) -> None:
+    def __init__(
+        self, name: str, description: str = "", tags: Iterable[str] = (), cascade: CascadeBudget | None = None
+    ) -> None:
+        self._cascade = cascade or CascadeBudget()
         self.name = name
         self.description = description
         self.tags = tuple(tags)
@@ -226,13 +230,14 @@ class VHost:
         self.mqtt.on_unbound(key, binding)
 
     def _find_unused(self, sources: Iterable[str]) -> list[str]:
-        """Return the auto-delete exchanges in ``sources`` that have no bindings left."""
+        """Return the auto-delete exchanges in ``sources`` that have no bindings left, and fit in the budget."""
         return [
             source
             for source in dict.fromkeys(sources)
             if source not in self._by_source
             and source in self.exchanges
             and self.exchanges[source].auto_delete
+            and self._cascade.admit(self.exchanges[source], self.bindings_to((ResourceKind.EXCHANGE, source)))
         ]
 
     def _remove_unused(self, sources: Iterable[str]) -> list[Definition]:

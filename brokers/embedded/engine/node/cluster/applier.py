@@ -130,6 +130,9 @@ class Applier:
                 self._lifecycle.reconfigure(vhost.queues.values())
         elif isinstance(event, events.VHostCreated):
             self._ensure_system_exchanges(event.name)
+        elif isinstance(event, events.ExchangeUnused) and self._replication.multi.is_leader(METADATA_GROUP):
+            command = commands.delete_exchange(event.vhost, event.name, if_unused=True)
+            self._service.submit(command, lambda result: None, self._scheduler.now())
 
     def _ensure_system_exchanges(self, vhost: str) -> None:
         """Declare the firehose and event exchanges if a virtual host lacks them."""

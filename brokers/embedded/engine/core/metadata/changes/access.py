@@ -58,7 +58,7 @@ def set_vhost(state: MetadataState, command: Command) -> tuple[object, list[Even
 def create_vhost(
     state: MetadataState, name: str, description: str = "", tags: tuple[str, ...] = ()
 ) -> list[Event]:
-    vhost = VHost(name, description, tags)
+    vhost = VHost(name, description, tags, state.cascade)
     vhost.declare_predeclared()
     state.vhosts[name] = vhost
     return [VHostCreated(name, tuple(vhost.exchanges.values()))]
