@@ -12,6 +12,7 @@ import resource
 import socket
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from math import inf
 from ssl import SSLContext
 from typing import Final, cast
@@ -21,6 +22,9 @@ from brokers.embedded.engine.core.proxy_protocol import ProxyHeader
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 5.0
+TLS_HANDSHAKE_BYTES: Final = 160 << 10
+"""The memory that an unfinished handshake can take. The TLS library does not report the actual amount."""
+MIN_TLS_HANDSHAKES = 128
 MAX_CLUSTER_HANDSHAKES: Final = 512
 """Maximum number of unauthenticated connections on the cluster port."""
 
@@ -64,10 +68,12 @@ class ConnectionLimiter:
     """Enforces the connection limits of one listening port.
 
     ``max_pending`` and ``max_per_source`` limit unauthenticated connections. ``max_open`` limits all connections.
-    Authenticated connections are never closed to make room.
+    Authenticated connections are never closed to make room. TLS handshakes in progress may take ``tls_bytes``.
     """
 
-    def __init__(self, name: str, max_pending: int, max_per_source: int, max_open: float = inf) -> None:
+    def __init__(
+        self, name: str, max_pending: int, max_per_source: int, max_open: float = inf, tls_bytes: int = 0
+    ) -> None:
         self._name = name
         self._max_pending = max_pending
         self._max_per_source = max_per_source
@@ -79,6 +85,11 @@ class ConnectionLimiter:
         self._sources_by_count: dict[int, OrderedDict[str, None]] = {}
         """Source addresses by their number of unauthenticated connections, to find the largest without a scan."""
         self._tls_handshakes: set[asyncio.Task[None]] = set()
+        self._max_tls_handshakes = max(MIN_TLS_HANDSHAKES, tls_bytes // TLS_HANDSHAKE_BYTES)
+
+    @cached_property
+    def _tls_limiter(self) -> ConnectionLimiter:
+        return ConnectionLimiter(f"{self._name} TLS", self._max_tls_handshakes, self._max_tls_handshakes)
 
     @classmethod
     def for_cluster_port(cls) -> ConnectionLimiter:
@@ -105,7 +116,9 @@ class ConnectionLimiter:
                 "%s connection refused: the node has reached its limit of %d", self._name, self._max_open
             )
             return None
-        admission = Admission(self, source_key(host), abort)
+        return self._add(Admission(self, source_key(host), abort))
+
+    def _add(self, admission: Admission) -> Admission:
         self.add_pending(admission)
         self.open_count += 1
         if len(self._pending[admission.source]) > self._max_per_source:
@@ -187,6 +200,9 @@ class ConnectionLimiter:
         task = loop.create_task(handshake())
         self._tls_handshakes.add(task)
         task.add_done_callback(self._tls_handshakes.discard)
+        if context is not None:
+            slot = self._tls_limiter._add(Admission(self._tls_limiter, admission.source, interrupt))
+            task.add_done_callback(lambda _: slot.release())
 
 
 class _AdmissionProtocol(asyncio.Protocol):

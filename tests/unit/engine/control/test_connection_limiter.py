@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import ssl
 from functools import partial
 
+import pytest
+
+from brokers.embedded.engine.control import connection_limiter
 from brokers.embedded.engine.control.connection_limiter import Admission, ConnectionLimiter
+from tests.timeouts import WAIT_TIMEOUT_S
 
 
 def connect(limiter: ConnectionLimiter, closed: list[str], host: str, label: str = "") -> Admission | None:
@@ -42,3 +48,21 @@ def test_authenticated_connections_are_never_displaced_and_count_toward_the_tota
     for admission in admissions * 2:
         admission.release()
     assert (limiter.open_count, limiter._pending, limiter._sources_by_count) == (0, {}, {})
+
+
+def test_an_unfinished_tls_handshake_is_closed_when_too_many_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_limiter, "MIN_TLS_HANDSHAKES", 2)
+    monkeypatch.setattr(connection_limiter, "TLS_HANDSHAKE_TIMEOUT_S", 2 * WAIT_TIMEOUT_S)
+
+    async def scenario() -> None:
+        limiter, context = ConnectionLimiter("test", 10, 10), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        async with await limiter.listen(
+            lambda _: asyncio.Protocol(), "127.0.0.1", 0, lambda: context
+        ) as server:
+            clients = [await asyncio.open_connection(*server.sockets[0].getsockname()) for _ in range(3)]
+            assert await asyncio.wait_for(clients[0][0].read(), WAIT_TIMEOUT_S) == b""
+            assert not clients[1][0].at_eof()
+            for _, writer in clients:
+                writer.close()
+
+    asyncio.run(scenario())

@@ -541,6 +541,8 @@ class ListenerConfig:
     http_backend: HttpBackend | None = None
     """Set if ``MQ_AUTH_BACKENDS`` differs from the default."""
     protocol_ports: tuple[ProtocolPort, ...] = ()
+    tls_handshake_bytes: int = 0
+    """The memory for the TLS handshakes in progress."""
 
     def serves(self, front_end: str) -> bool:
         """Return whether this node has a port for ``mqtt`` or ``stomp``."""
@@ -567,7 +569,17 @@ class ListenerConfig:
 
             http = http_backend.HttpBackend()
         ports = tuple(port for port in protocol_ports(config, me) if port.node == me.name)
-        return cls(addresses, connection, max_connections(), tls, oauth, env.MQ_PROXY_PROTOCOL, http, ports)
+        return cls(
+            addresses,
+            connection,
+            max_connections(),
+            tls,
+            oauth,
+            env.MQ_PROXY_PROTOCOL,
+            http,
+            ports,
+            limits.memory_bytes // 8,
+        )
 
 
 class AmqpListener:
@@ -576,7 +588,7 @@ class AmqpListener:
     def __init__(self, local: LocalNode, config: ListenerConfig, accept: partial[AmqpSocket]) -> None:
         self.front_ends: dict[str, Callable[[TranslatedConnection], FrontEnd]] = {}
         """The front ends of the enabled protocols, ``mqtt`` and ``stomp``."""
-        self.limiter = amqp_limiter(config.max_connections)
+        self.limiter = amqp_limiter(config.max_connections, config.tls_handshake_bytes)
         self.accept = accept
         self._local = local
         self._config = config
@@ -686,9 +698,11 @@ def max_connections() -> int:
     return default if env.MQ_MAX_CONNECTIONS is None else env.MQ_MAX_CONNECTIONS
 
 
-def amqp_limiter(max_open: int) -> ConnectionLimiter:
+def amqp_limiter(max_open: int, tls_bytes: int) -> ConnectionLimiter:
     """Return the connection limiter that all client ports share."""
-    return ConnectionLimiter("AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open)
+    return ConnectionLimiter(
+        "AMQP", 2 * MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES_PER_ADDRESS, max_open, tls_bytes
+    )
 
 
 def connection_settings(default_max_message_size: int = MAX_MESSAGE_BYTES) -> ConnectionSettings:
