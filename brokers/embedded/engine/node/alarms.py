@@ -100,6 +100,8 @@ class Alarms:
         self._lease_valid_at = 0.0
         self.blocked = ""
         """The reason why publishers are blocked. Empty if they are not blocked or only throttled."""
+        self.congested_vhosts: dict[str, str] = {}
+        """The virtual hosts that ``backpressure`` blocks, each with the reason."""
         self._cluster_alarms: frozenset[str] = frozenset()
         """The alarms of all live nodes, as of the last tick."""
         self.delay = 0.0
@@ -124,7 +126,8 @@ class Alarms:
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
         load, peers = self._queues.publish_backlog, self._peers
         load.blocked = DISK in self._cluster_alarms
-        self._flow.hold_vhosts(dict.fromkeys(self._find_throttled(), "") | self._shares.blocked_vhosts)
+        throttled = dict.fromkeys(self._find_throttled(), "")
+        self._flow.hold_vhosts(throttled | self.congested_vhosts | self._shares.blocked_vhosts)
         is_throttling = load.allowance <= 0 or any(peers.is_backlogged(node, REPLY) for node in peers.links)
         if self.blocked or is_throttling or not self._lease.is_valid():
             self._flow.hold(self.blocked)

@@ -56,7 +56,7 @@ _GROWING_COMMANDS: Final = frozenset(
     {"declare_queue", "declare_exchange", "bind", "set_policy", "set_parameter"}
 )
 
-Resource = Literal["memory", "disk"]
+Resource = Literal["memory", "disk", "max-bytes"]
 _log = logging.getLogger(__name__)
 _log.addFilter(RateLimit())
 
@@ -249,7 +249,9 @@ class Shares:
             unsent_bytes = min(part.size - part.sent_bytes, backlog.window_bytes)
             self.memory.get_shared_owner(name, "publishes").resize(part.sent_bytes + unsent_bytes)
         self.is_disk_low = self.disk.capacity - self.disk.used < self._disk_margin_bytes
-        queues = self._find_over_share(self.disk, "disk") if self.is_disk_low else {}
+        queues = self._find_over_limit()
+        if self.is_disk_low:
+            queues |= self._find_over_share(self.disk, "disk")
         report = SharesReport(
             queues | self._find_over_share(self.memory, "memory"),
             {name: self.stored[name] for name in self._limits},
@@ -260,17 +262,15 @@ class Shares:
                 self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
         if report != previous or is_forced:
             for group in previous.queues | report.queues:
-                self._notify_leader(group, is_over_share=group in report.queues)
+                self._notify_leader(group, is_over_share=report.queues.get(group) == "memory")
             self._apply()
 
     def _notify_leader(self, group: int, *, is_over_share: bool) -> None:
-        """Let a queue of MQTT sessions in memory end the sessions that keep it over its share."""
+        """Let a transient queue compact its log, and end the MQTT sessions that keep it over its share."""
         replica = self._queues.replicas.get(group)
-        if replica is not None and replica.leader is not None:
-            limits = replica.leader.limits
-            if limits.settings.max_session_memory is not None:
-                limits.is_over_share = is_over_share
-                self._queues.schedule_leader(replica)
+        if replica is not None and replica.leader is not None and not isinstance(replica, DurableReplica):
+            replica.leader.limits.is_over_share = is_over_share
+            self._queues.schedule_leader(replica)
 
     def _measure_queue(self, group: int) -> None:
         replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
@@ -299,6 +299,19 @@ class Shares:
         owners.stored_bytes = 0 if replica.leader is None else stored_bytes
         self.stored[info.vhost] += owners.stored_bytes
 
+    def _find_over_limit(self) -> dict[int, Resource]:
+        """Return the queues that have more than an equal part of a blocked virtual host's ``max-bytes``.
+
+        Only the others accept copies of dead letters and delayed messages, so consumers can always drain these.
+        """
+        groups: dict[int, Resource] = {}
+        for name in self.blocked_vhosts.keys() & self._limits.keys() & self._metadata.state.vhosts.keys():
+            part = self._limits[name] // max(1, len(self._metadata.state.vhosts[name].queues))
+            for owner in self.memory.get_usage(name).get_group("queue").owners:
+                if self._owners[int(owner.id)].stored_bytes > part:
+                    groups[int(owner.id)] = "max-bytes"
+        return groups
+
     def _find_over_share(self, account: ResourceAccount, resource: Resource) -> dict[int, Resource]:
         groups: dict[int, Resource] = {}
         for usage in account.vhosts.values():
@@ -315,7 +328,7 @@ class Shares:
                 else:
                     margin = min(owner.size, self._disk_margin_bytes) if resource == "disk" else owner.size
                     is_over = owner.is_over_share(
-                        margin // HYSTERESIS_DIVISOR if group in self._report.queues else 0
+                        margin // HYSTERESIS_DIVISOR if self._report.queues.get(group) == resource else 0
                     )
                 if is_over:
                     groups[group] = resource
@@ -356,6 +369,8 @@ class Shares:
 
     def _describe(self, group: int, node: int, resource: Resource) -> str:
         queue, noun = self._directory.queue_name(group), "disk space" if resource == "disk" else resource
+        if resource == "max-bytes":
+            return f"{queue} uses more than its share of the limit {MAX_BYTES}"
         return f"{queue} uses more than its share of the {noun} of {self._directory.node_name(node)}"
 
     def list_restrictions(self, max_count: int) -> list[Restriction]:
@@ -363,7 +378,7 @@ class Shares:
         owners = [
             (getattr(self._owners[group], resource), resource)
             for group, resource in self._report.queues.items()
-            if group in self._owners
+            if group in self._owners and resource != "max-bytes"
         ]
         largest = nlargest(max_count, owners, key=lambda item: item[0].size)
         return [

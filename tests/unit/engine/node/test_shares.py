@@ -100,25 +100,66 @@ def test_max_bytes_blocks_one_virtual_host_until_messages_are_removed(run: Run, 
     run(scenario)
 
 
-def test_dead_letters_move_at_max_bytes_but_do_not_multiply(run: Run) -> None:
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_dead_letters_at_max_bytes_are_copied_only_as_fast_as_they_are_consumed(
+    run: Run, is_durable: bool
+) -> None:
     async def scenario(broker: Broker) -> None:
         client = await connect(broker)
         await client.call(m.ExchangeDeclare("dlx", "fanout"))
         for name in ("a", "b"):
-            await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "dlx"))
+            await client.call(m.QueueDeclare(name, durable=is_durable), m.QueueBind(name, "dlx"))
         await client.call(m.QueueDeclare("q", durable=True, arguments={"x-dead-letter-exchange": "dlx"}))
-        client.send(publish(1, BODY))
-        await client.expect(m.BasicAck)
+        client.send(publish(1, BODY) * 2)
+        await until(lambda: broker.messages("q") == 2)
         await broker.call("set_vhost_limits", limits={"max-bytes": 1000})
         broker.node.alarms.check()
-        await client.call(m.BasicGet("q"))
+        await client.call(m.BasicGet("q"), m.BasicGet("q"))
         client.send(m.BasicReject(1, requeue=False))
+        await until(lambda: broker.messages("q") == 1 and len(broker.node.queues.restrictions) == 3)
+        client.send(m.BasicReject(2, requeue=False))
         replica = broker.node.queues.replicas[broker.node.metadata.state.queue("/", "q").group]
         await until(lambda: replica.state.dying)
-        await client.call(m.QueueUnbind("b", "dlx"))
-        await until(lambda: not broker.messages("q"))
-        assert (broker.messages("a"), broker.messages("b")) == (1, 0)
+        await client.call(m.QueuePurge("a"))
+        assert [broker.messages(name) for name in "abq"] == [0, 1, 1]
+        await client.call(m.QueuePurge("b"))
+        await until(lambda: [broker.messages(name) for name in "abq"] == [1, 1, 0])
 
+    run(scenario)
+
+
+def test_an_old_unacked_message_does_not_keep_a_drained_queue_restricted(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        consumer, filler = await connect(broker), await connect(broker)
+        await filler.call(m.QueueDeclare("q"))
+        await publish_until_blocked(filler, publish(1, BODY))
+        await consumer.call(m.BasicGet("q"), m.QueuePurge("q"))
+        await filler.expect(m.ConnectionUnblocked)
+
+    run(scenario)
+
+
+def test_many_publishers_of_a_full_queue_wait_until_it_is_abandoned(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        publishers = [await connect(broker) for _ in range(12)]
+        await publishers[0].call(m.QueueDeclare("q"))
+        await publish_until_blocked(publishers.pop(), publish(1, BODY))
+        for client in publishers:
+            client.send(publish(1, bytes(100_000)) * 5)
+        for client in publishers:
+            await client.expect(m.ConnectionBlocked)
+        assert all(client.socket.connection.is_running for client in publishers)
+        await until(lambda: broker.node.alarms.congested_vhosts)
+
+        monkeypatch.setattr(backpressure, "RESTRICTED_ABANDONED_AFTER_S", 0)
+        client = await connect(broker)
+        await check_confirmed(client, "other", is_durable=True)
+        client.send(publish(1, BODY))
+        assert (await client.expect(m.ConnectionClose)).reply_code == 506
+
+    monkeypatch.setattr(backpressure, "UNAVAILABLE_MEMORY_FRACTION", 0.01)
     run(scenario)
 
 

@@ -93,7 +93,7 @@ class ExpiryAndLimits:
         self.get_memory_room: Callable[[], int] = lambda: NEVER
         """Return the bytes, possibly negative, that a transient session queue's virtual host may still use."""
         self.is_over_share = False
-        """Set by the node while a transient session queue uses too much memory. It must then run the leader."""
+        """Set by the node while a transient queue uses too much memory. It must then run the leader."""
         self.revoked: list[ConsumerState] = []
         """The consumers of ended sessions, which the leader must notify."""
         self._evict_at = self._limit_at = NEVER

@@ -489,12 +489,11 @@ class QueueLeader:
         awaits_requeues = limits.awaits_requeues
         has_more, done = (False, False) if awaits_requeues else self._serve_consumers(now)
         has_more |= limits.after_deliveries(done, self._count_possible_consumers)
-        if dispatcher.recipients is not None:
-            while limits.revoked:
-                attachments.revoke(limits.revoked.pop())
-            if limits.is_over_share:
-                # Otherwise only publishes start a compaction, and they are held back now.
-                self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
+        while limits.revoked:
+            attachments.revoke(limits.revoked.pop())
+        if limits.is_over_share:
+            # Otherwise only publishes start a compaction, and they are held back now.
+            self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
         if limits.is_queue_expired:
             commands.close(Reason.EXPIRED)
         if requests.gets and not awaits_requeues:

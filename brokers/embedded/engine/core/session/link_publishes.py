@@ -288,10 +288,6 @@ class LinkPublishes:
         encoded = entries.encode_batch(self._origin, serial, ends, parts, flags, body_bytes, keys)
         return m.Publish(self._link.group, encoded, rest)
 
-    @property
-    def is_restricted(self) -> bool:
-        return bool(self.restriction or self.backlog.restriction)
-
     def _reserve(self, batch: Batch) -> bool:
         """Return whether flow control allows the next batch to be sent now, and count it as sent if so."""
         backlog = self.backlog
@@ -300,7 +296,11 @@ class LinkPublishes:
         if needs_disk and self._node_backlog.blocked and not self.has_internal_messages:
             return False
         # A message that moves between durable queues needs no more memory or disk space in the end.
-        if self.is_restricted and not (batch.is_sent or (self.has_internal_messages and self.is_durable)):
+        is_internal = self.has_internal_messages
+        if self.restriction and not (batch.is_sent or (is_internal and self.is_durable)):
+            return False
+        # Internal messages count toward the limit while they wait, so they could keep it exceeded forever.
+        if backlog.restriction and not (batch.is_sent or is_internal):
             return False
         if not (batch.is_sent or backlog.has_room):
             backlog.waiting[self._link] = None

@@ -40,6 +40,9 @@ have to wait.
 UNAVAILABLE_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for the backlog of links without a leader. Clients that reconnect are not bounded by
 throttling, so publishes beyond this are rejected. Each virtual host's restricted queues may have half as much."""
+RESTRICTED_ABANDONED_AFTER_S = 30.0
+"""Beyond that half, all publishers of the virtual host wait if one of its restricted queues has accepted messages
+within this time. Otherwise, publishes to these queues are rejected, so that its other queues keep working."""
 RESTRICTED_NOTIFY_AFTER_S = 0.5
 """A restricted queue whose consumers keep up accepts messages again sooner, and only slows its publishers down."""
 
@@ -69,16 +72,18 @@ class QueueBackpressure:
         self._restricted: set[ClientConnection] = set()
         self._leaderless_bytes = 0
         self._restricted_bytes: Counter[str] = Counter()
+        self._rejecting_vhosts: set[str] = set()
+        self._max_leaderless_bytes = alarms.memory_limit * UNAVAILABLE_MEMORY_FRACTION
         self._check_at = 0.0
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
 
     def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
-        connection, limit = channel.connection, self._alarms.memory_limit * UNAVAILABLE_MEMORY_FRACTION
+        connection = channel.connection
         problem, held_bytes = "", 0
-        if link.leader is None and self._leaderless_bytes > limit:
+        if link.leader is None and self._leaderless_bytes > self._max_leaderless_bytes:
             problem, held_bytes = self._describe_leaderless(link), self._leaderless_bytes
-        elif link.publishes.restriction and self._restricted_bytes[connection.vhost] > limit / 2:
+        elif link.publishes.restriction and connection.vhost in self._rejecting_vhosts:
             problem, held_bytes = link.publishes.restriction, self._restricted_bytes[connection.vhost]
         if problem:
             connection.fail(
@@ -101,6 +106,7 @@ class QueueBackpressure:
         self._check_at = now + CHECK_INTERVAL_S
         self._find_stalled(now)
         stalled_bytes = self._exempt_stalled()
+        self._limit_restricted(now)
         throttled: set[ClientConnection] = set()
         reasons: dict[ClientConnection, str] = {}
         for link in self._stalled:
@@ -117,13 +123,27 @@ class QueueBackpressure:
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
                 reason = self._alarms.blocked or self._describe_leaderless(link)
             elif now - backlog.progress_at >= RESTRICTED_NOTIFY_AFTER_S:
-                reason = link.publishes.restriction or link.publishes.backlog.restriction
+                reason = link.publishes.backlog.restriction or link.publishes.restriction
             if reason:
                 reasons |= dict.fromkeys(backlog.connections | _awaiting_confirms(link), reason)
         previous, self._restricted = self._restricted, throttled | reasons.keys()
         # The order of a set depends on memory addresses, and a simulation must be reproducible.
         for connection in sorted(previous | self._restricted, key=lambda client: client.peer):
             connection.restrict(is_throttled=connection in throttled, reason=reasons.get(connection, ""))
+
+    def _limit_restricted(self, now: float) -> None:
+        """Block or reject the publishes of the virtual hosts for whose restricted queues too much is waiting."""
+        full = {
+            name for name, size in self._restricted_bytes.items() if 2 * size > self._max_leaderless_bytes
+        }
+        self._alarms.congested_vhosts = {
+            link.publishes.backlog.usage.name: link.publishes.restriction
+            for link in self._stalled
+            if link.publishes.restriction
+            and link.publishes.backlog.usage.name in full
+            and now - self._backlogs[link].progress_at < RESTRICTED_ABANDONED_AFTER_S
+        }
+        self._rejecting_vhosts = full - self._alarms.congested_vhosts.keys()
 
     def _describe_leaderless(self, link: QueueLink) -> str:
         return f"{self._directory.queue_name(link.group)} has no leader"

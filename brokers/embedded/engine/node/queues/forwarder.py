@@ -57,13 +57,13 @@ class Forwarder(Generic[Receipt]):
         return self.in_flight_bytes < min(MAX_IN_FLIGHT_BYTES, room // 2)
 
     def must_wait(self, links: Sequence[QueueLink]) -> bool:
-        """Return whether the source should keep a message for now, because a target is over its share or limit.
+        """Return whether the source should keep a message for now, because a target is over its share.
 
         A message may always move to one durable queue, because it then leaves the same space behind.
         """
         if len(links) == 1 and links[0].publishes.is_durable and links[0].publishes.copier is None:
             return False
-        return any(link.publishes.is_restricted for link in links)
+        return any(link.publishes.restriction for link in links)
 
     def forward(
         self,
