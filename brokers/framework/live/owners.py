@@ -25,6 +25,9 @@ _OWNER_TEXTS: Final = {
 _RESTRICTION_TEXTS: Final = {
     "memory": _("Publishers of queue {name} are blocked: it exceeds its share of a node's memory."),
     "disk": _("Publishers of queue {name} are blocked: it exceeds its share of a node's disk space."),
+    "vhost-disk": _(
+        "Publishers in virtual host {vhost} are blocked: it exceeds its share of a node's disk space."
+    ),
     "max-bytes": _("Publishers in virtual host {vhost} are blocked: it has reached its limit max-bytes."),
 }
 
@@ -44,4 +47,6 @@ def get_advice(owner: ResourceOwner) -> str:
 
 def describe_restriction(restriction: Restriction) -> str:
     name = queue_name(restriction.vhost, restriction.queue)
-    return gettext(_RESTRICTION_TEXTS[restriction.resource]).format(name=name, vhost=restriction.vhost)
+    is_vhost_disk = restriction.resource == "disk" and not restriction.queue
+    text = _RESTRICTION_TEXTS["vhost-disk" if is_vhost_disk else restriction.resource]
+    return gettext(text).format(name=name, vhost=restriction.vhost)

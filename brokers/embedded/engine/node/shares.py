@@ -68,6 +68,8 @@ class SharesReport(msgspec.Struct):
     """The replicas that are over their share, by Raft group ID."""
     stored: dict[str, int] = {}
     """The bytes in the queues that the node leads, for each virtual host that has the limit ``max-bytes``."""
+    disk_vhosts: dict[str, bool] = {}
+    """The virtual hosts that may store nothing more. True if that includes copies of internal messages."""
 
 
 @dataclass(slots=True)
@@ -91,7 +93,8 @@ class Shares:
         self.stored: Counter[str] = Counter()
         """The bytes in the queues that this node leads, by virtual host."""
         self.blocked_vhosts: dict[str, str] = {}
-        """The virtual hosts that have reached their limit ``max-bytes``, each with a reason for its publishers."""
+        """The virtual hosts that may store nothing more, each with a reason for its publishers."""
+        self._at_max_bytes: set[str] = set()
         self.is_disk_low = False
         """True while so little disk space is left that the largest queues may not grow."""
         self._disk_margin_bytes = 0
@@ -255,6 +258,7 @@ class Shares:
         report = SharesReport(
             queues | self._find_over_share(self.memory, "memory"),
             {name: self.stored[name] for name in self._limits},
+            self._find_disk_vhosts() if self.is_disk_low else {},
         )
         previous, self._report = self._report, report
         if report != previous or (is_forced and report != SharesReport()):
@@ -295,7 +299,8 @@ class Shares:
             owners = self._owners[group] = _QueueOwners(memory, disk)
         stored_bytes = replica.state.estimate_stored_bytes()
         owners.memory.resize(replica.count_owned_bytes())
-        owners.disk.resize(stored_bytes if isinstance(replica, DurableReplica) else 0)
+        if isinstance(replica, DurableReplica):
+            owners.disk.resize(max(stored_bytes, replica.state.count_pinned_bytes()))
         owners.stored_bytes = 0 if replica.leader is None else stored_bytes
         self.stored[info.vhost] += owners.stored_bytes
 
@@ -305,12 +310,23 @@ class Shares:
         Only the others accept copies of dead letters and delayed messages, so consumers can always drain these.
         """
         groups: dict[int, Resource] = {}
-        for name in self.blocked_vhosts.keys() & self._limits.keys() & self._metadata.state.vhosts.keys():
+        for name in self._at_max_bytes & self._limits.keys() & self._metadata.state.vhosts.keys():
             part = self._limits[name] // max(1, len(self._metadata.state.vhosts[name].queues))
             for owner in self.memory.get_usage(name).get_group("queue").owners:
                 if self._owners[int(owner.id)].stored_bytes > part:
                     groups[int(owner.id)] = "max-bytes"
         return groups
+
+    def _find_disk_vhosts(self) -> dict[str, bool]:
+        """Return the virtual hosts that keep growing through dead letters or through many small queues."""
+        disk, vhosts = self.disk, {}
+        for name, usage in disk.vhosts.items():
+            if disk.has_several_vhosts and name != CONSOLE_VHOST and usage.size > disk.guaranteed["queue"]:
+                reserve = self._disk_margin_bytes * usage.size // disk.used // 2
+                margin = reserve // HYSTERESIS_DIVISOR if name in self._report.disk_vhosts else 0
+                if disk.capacity - disk.used < reserve + margin:
+                    vhosts[name] = disk.capacity - disk.used < reserve // 2
+        return vhosts
 
     def _find_over_share(self, account: ResourceAccount, resource: Resource) -> dict[int, Resource]:
         groups: dict[int, Resource] = {}
@@ -357,14 +373,24 @@ class Shares:
             name: f"vhost '{name}' has reached its limit {MAX_BYTES} of {limit}"
             for name, limit in self._limits.items()
             if sum(report.stored.get(name, 0) for report in reports.values())
-            >= limit - (limit // HYSTERESIS_DIVISOR if name in self.blocked_vhosts else 0)
+            >= limit - (limit // HYSTERESIS_DIVISOR if name in self._at_max_bytes else 0)
         }
+        self._at_max_bytes, without_copies = set(blocked), set[str]()
+        for node, report in reports.items():
+            for name, blocks_copies in report.disk_vhosts.items():
+                node_name = self._directory.node_name(node)
+                blocked[name] = f"vhost '{name}' uses more than its share of the disk space of {node_name}"
+                if blocks_copies:
+                    without_copies.add(name)
         previous, self.blocked_vhosts = self.blocked_vhosts, blocked
         for name in blocked.keys() - previous.keys():
             _log.warning("publishers blocked: %s", blocked[name])
+        is_relaxed = bool(previous.keys() - blocked.keys())
         for name in blocked | previous:
-            self._queues.get_backlog(name).restriction = blocked.get(name, "")
-        if previous.keys() - blocked.keys():
+            backlog = self._queues.get_backlog(name)
+            is_relaxed |= backlog.blocks_copies and name not in without_copies
+            backlog.restriction, backlog.blocks_copies = blocked.get(name, ""), name in without_copies
+        if is_relaxed:
             self._queues.retry_publishes()
 
     def _describe(self, group: int, node: int, resource: Resource) -> str:
@@ -382,6 +408,7 @@ class Shares:
         ]
         largest = nlargest(max_count, owners, key=lambda item: item[0].size)
         return [
-            *(Restriction(name, "", "max-bytes") for name in self.blocked_vhosts),
+            *(Restriction(name, "", "max-bytes") for name in sorted(self._at_max_bytes)),
+            *(Restriction(name, "", "disk") for name in self._report.disk_vhosts),
             *(Restriction(owner.usage.name, owner.name, resource) for owner, resource in largest),
         ][:max_count]

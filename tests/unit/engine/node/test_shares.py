@@ -163,6 +163,32 @@ def test_many_publishers_of_a_full_queue_wait_until_it_is_abandoned(
     run(scenario)
 
 
+@pytest.mark.parametrize("target_count", [1, 20])
+def test_dead_letters_do_not_fill_the_disk(
+    run: Run, monkeypatch: pytest.MonkeyPatch, target_count: int
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        node, other, client = broker.node, await connect(broker, "other"), await connect(broker)
+        log, names = node.replication.log, [f"dead{number}" for number in range(target_count)]
+        monkeypatch.setattr(type(log), "free_bytes", lambda self: 40 * MIB - node.shares.disk.used)
+        for name in names:
+            await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "amq.fanout"))
+        arguments = {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.fanout"}
+        await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
+        node.alarms.check()
+        await publish_until_blocked(client, publish(1, bytes(100_000)))
+        node.alarms.check()
+        assert not node.alarms.active
+        await check_confirmed(other, "q", is_durable=True)
+        await other.call(m.QueueDelete("q"))
+        for name in names:
+            await broker.call("delete_queue", name=name)
+        await client.expect(m.BasicAck)
+
+    monkeypatch.setenv("MQ_DISK_FREE_LIMIT", str(20 * MIB))
+    run(scenario)
+
+
 def test_a_fan_out_copies_one_window_at_a_time(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         client = await connect(broker)

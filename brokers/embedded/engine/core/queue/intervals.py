@@ -36,6 +36,12 @@ class IntervalSet:
         block = self._blocks[0]
         return block[1] if block and not block[0] else 0
 
+    @property
+    def ceiling(self) -> int:
+        """The smallest integer above all members."""
+        block = self._blocks[-1]
+        return block[-1] if block else 0
+
     def __contains__(self, position: int) -> bool:
         block = self._blocks[bisect_right(self._first_bounds, position, 1) - 1]
         return bisect_right(block, position) % 2 == 1

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.queue.journal import JournalApplied, JournalIn
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES, Location, PositionIndex
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
-from brokers.embedded.engine.core.queue.retention import LogSize, RetentionMarks
+from brokers.embedded.engine.core.queue.retention import SAMPLE_INTERVAL_BYTES, LogSize, RetentionMarks
 from brokers.embedded.engine.core.queue.standby_entries import (
     Cursor,
     DeferredSettlements,
@@ -245,7 +245,16 @@ class QueueState:
         mean = int(self.marks.mean_message_bytes(end, first))
         if 2 * self.messages >= end - first:
             return max(self.bytes, self.messages * mean)
-        return self.bytes + self.messages * min(mean, USUAL_PROPERTY_BYTES)
+        newest = self.marks.first_after(self.settled.ceiling)
+        known_bytes = max(self.moved.bytes, 0 if newest is None else self.marks.total - newest.size)
+        return max(known_bytes, self.bytes + self.messages * min(mean, USUAL_PROPERTY_BYTES))
+
+    def count_pinned_bytes(self) -> int:
+        """Return a lower bound for the part of the log that the unsettled messages keep from being deleted."""
+        position = self.first_uncompacted()
+        if position >= self.next_position:
+            return 0
+        return self.log.total - self.log.bytes_before(self.index.find(position).entry) - SAMPLE_INTERVAL_BYTES
 
     def group_by(self, header: str | None) -> None:
         """Index the messages by the value of ``header`` from now on, or stop indexing them if it is None."""

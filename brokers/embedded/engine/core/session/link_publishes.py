@@ -133,6 +133,8 @@ class VhostBacklog:
         """The messages that the broker itself has in flight. See ``node.queues.forwarder``."""
         self.restriction = ""
         """Why the virtual host may store no more messages, or an empty string."""
+        self.blocks_copies = False
+        """True if the restriction also applies to internal messages that go to several queues."""
         self.waiting: dict[QueueLink, None] = {}
         """The links whose next batch waits for room in the window, in order."""
 
@@ -169,6 +171,8 @@ class LinkPublishes:
         """True if an unsent batch has messages that another queue retains until they arrive, such as dead
         letters.
         """
+        self.has_internal_copies = False
+        """True if one of those messages also goes to another queue."""
         self.ends: list[int] = []
         """The end offset of each message in the current batch."""
         self._parts: list[bytes | memoryview] = []
@@ -300,7 +304,8 @@ class LinkPublishes:
         if self.restriction and not (batch.is_sent or (is_internal and self.is_durable)):
             return False
         # Internal messages count toward the limit while they wait, so they could keep it exceeded forever.
-        if backlog.restriction and not (batch.is_sent or is_internal):
+        is_exempt = is_internal and not (backlog.blocks_copies and self.has_internal_copies)
+        if backlog.restriction and not (batch.is_sent or is_exempt):
             return False
         if not (batch.is_sent or backlog.has_room):
             backlog.waiting[self._link] = None
@@ -317,7 +322,8 @@ class LinkPublishes:
         if batch.encode is not None:
             batch.publish, batch.encode = batch.encode(batch.serial), None
         self.sent_serial = batch.serial
-        self.has_internal_messages &= batch.serial < self.serial
+        if batch.serial >= self.serial:
+            self.has_internal_messages = self.has_internal_copies = False
         if batch.publish is not None:
             self._link.send(leader, batch.publish)
 

@@ -93,6 +93,7 @@ class Forwarder(Generic[Receipt]):
         self._aggregator.expect(tag, len(links))
         for link in links:
             link.publishes.has_internal_messages |= self._frees_space
+            link.publishes.has_internal_copies |= len(links) > 1
             if unique_keys:
                 link.publishes.add_unique(self._aggregator, tag, route, header, body, unique_keys)
             else:
