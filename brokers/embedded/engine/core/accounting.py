@@ -23,6 +23,11 @@ OWNER_FACTOR: Final = 8
 """An owner is over its share above this multiple of its virtual host's room."""
 EVICTION_FACTOR: Final = 32
 """A connection or link is closed above this multiple of its virtual host's room."""
+DELIVERY_COPIES: Final = 3
+"""A large delivery waits until its virtual host has room for this many."""
+MIN_WAITING_BYTES: Final = 2 << 20
+"""It does not wait if the connections have less memory than this."""
+UNLIMITED: Final = 1 << 60
 RESERVATION_CHECKS: Final = 10
 """About five seconds."""
 BEFORE_LOGIN: Final = ""
@@ -81,6 +86,13 @@ class VhostUsage:
         if not account.has_several_vhosts:
             return free
         return (VHOST_FACTOR * free - self.size) // (VHOST_FACTOR + 1)
+
+    @property
+    def max_delivery_bytes(self) -> int:
+        """The size above which a delivery waits until the connections have written their output."""
+        size = self.get_group("connection").size
+        limit = self.room // DELIVERY_COPIES
+        return limit if size > max(limit, MIN_WAITING_BYTES) else UNLIMITED
 
     def get_group(self, kind: OwnerKind) -> OwnerGroup:
         group_kind: OwnerKind = "connection" if kind in BUFFER_KINDS else kind

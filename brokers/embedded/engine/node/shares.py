@@ -70,6 +70,8 @@ class SharesReport(msgspec.Struct):
     """The bytes in the queues that the node leads, for each virtual host that has the limit ``max-bytes``."""
     disk_vhosts: dict[str, bool] = {}
     """The virtual hosts that may store nothing more. True if that includes copies of internal messages."""
+    max_delivery_bytes: dict[str, int] = {}
+    """The virtual hosts whose consumers on this node cannot take a message of every size now."""
 
 
 @dataclass(slots=True)
@@ -259,6 +261,11 @@ class Shares:
             queues | self._find_over_share(self.memory, "memory"),
             {name: self.stored[name] for name in self._limits},
             self._find_disk_vhosts() if self.is_disk_low else {},
+            {
+                name: max(0, size)
+                for name, usage in self.memory.vhosts.items()
+                if (size := usage.max_delivery_bytes) < self._max_message_bytes
+            },
         )
         previous, self._report = self._report, report
         if report != previous or (is_forced and report != SharesReport()):
@@ -369,6 +376,11 @@ class Shares:
         for group in restrictions.keys() - self._queues.restrictions.keys():
             _log.warning("publishers blocked: %s", restrictions[group])
         self._queues.restrict(restrictions)
+        self._queues.max_delivery_bytes = {
+            (node, name): size
+            for node, report in reports.items()
+            for name, size in report.max_delivery_bytes.items()
+        }
         blocked = {
             name: f"vhost '{name}' has reached its limit {MAX_BYTES} of {limit}"
             for name, limit in self._limits.items()

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, measure_table
+from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, DELIVERY_COPIES, measure_table
 from brokers.embedded.engine.core.amqp import constants as c
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
@@ -31,6 +31,7 @@ from brokers.embedded.engine.core.amqp.limits import (
     CONNECTION_BYTES,
     INCLUDED_STATE_BYTES,
     LARGE_BYTES,
+    READ_GRACE_S,
     TLS_BYTES,
     UNACKED_BYTES,
 )
@@ -329,6 +330,9 @@ class Connection:
         self.owner.resize(self._measure())
         if self.owner.size < charged_bytes:
             return False  # A socket does not report that it has written its buffer.
+        is_reading = self.now - self._drained_at < READ_GRACE_S and 2 * self._buffered_bytes > charged_bytes
+        if is_reading and self.owner.group.size <= DELIVERY_COPIES * self.settings.max_message_size:
+            return False  # The node has chosen to send these messages.
         error = errors.resource_error(
             f"the connection {self.owner.describe_excess()}; read and acknowledge deliveries sooner, or use "
             "smaller messages and transactions, and fewer channels and consumers"

@@ -18,6 +18,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 
 from brokers.embedded.engine.control.rows import LeaderChange
+from brokers.embedded.engine.core.accounting import UNLIMITED
+from brokers.embedded.engine.core.amqp.limits import LARGE_BYTES
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.histograms import Measurements
 from brokers.embedded.engine.core.memory import MemoryBudget
@@ -174,6 +176,8 @@ class Queues:
         self._awaiting_resume: set[int] = set()
         """Groups whose local leader waits for nodes to report the unacked messages of their consumers."""
         self._throttled_by_peer: dict[int, set[int]] = {}
+        self.max_delivery_bytes: dict[tuple[int, str], int] = {}
+        """The peers' values of ``VhostUsage.max_delivery_bytes``, by node and virtual host."""
         """The local groups that have more to deliver, by backlogged peer."""
         cluster.scheduler.add_work_source(self.has_work)
         cluster.scheduler.on_tick(
@@ -546,7 +550,9 @@ class Queues:
             usage = self.memory.account.get_usage(info.vhost)
             leader.limits.get_memory_room = lambda: usage.room
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
-        leader.dispatcher.consumers.can_send_to = partial(self._can_deliver_to, replica.group)
+        leader.dispatcher.consumers.can_send_to = partial(
+            self._can_deliver_to, replica, info.vhost if info else ""
+        )
         leader.dispatcher.is_out_of_time = self._is_slice_over
         if leader.dispatcher.recipients is not None and info is not None:
             leader.dispatcher.recipients.find_user = partial(self._find_mqtt_user, info.vhost)
@@ -565,11 +571,18 @@ class Queues:
     def _is_slice_over(self) -> bool:
         return monotonic() >= self._slice_deadline
 
-    def _can_deliver_to(self, group: int, node: int) -> bool:
+    def _can_deliver_to(self, replica: QueueReplica, vhost: str, node: int) -> bool:
         """Return whether ``node`` can accept more deliveries. If not, the queue resumes delivering when it can."""
-        if node == self._me or not self._peers.is_backlogged(node, DELIVERY):
+        state = replica.state
+        # A consumer's window admits one message of any size, so many consumers could exhaust the memory.
+        is_full = state.bytes > LARGE_BYTES * state.messages and state.bytes > state.messages * (
+            self.memory.account.get_usage(vhost).max_delivery_bytes
+            if node == self._me
+            else self.max_delivery_bytes.get((node, vhost), UNLIMITED)
+        )
+        if not is_full and (node == self._me or not self._peers.is_backlogged(node, DELIVERY)):
             return True
-        self._throttled_by_peer.setdefault(node, set()).add(group)
+        self._throttled_by_peer.setdefault(node, set()).add(replica.group)
         return False
 
     def resume_throttled(self) -> None:
