@@ -41,6 +41,7 @@ HOLD_S: Final = 0.5
 IDLE_CORES: Final = 0.25
 IDLE_WINDOW_S: Final = 0.15
 SAMPLE_INTERVAL_S: Final = 0.01
+MAX_EXCERPT_BYTES: Final = 4000
 
 _LOGGED_FAILURES: Final = {
     "memory alarm": "the node raised a memory alarm",
@@ -206,7 +207,8 @@ class Trial:
             self._log_offset = log.tell()
         for marker, failure in _LOGGED_FAILURES.items():
             if marker.encode() in text:
-                raise TrialAborted(failure)
+                excerpt = text[text.index(marker.encode()) :][:MAX_EXCERPT_BYTES].decode(errors="replace")
+                raise TrialAborted(f"{failure}: {excerpt}")
 
     def _check_memory(self) -> None:
         if not self._target.running():

@@ -97,6 +97,7 @@ class Shares:
         self.blocked_vhosts: dict[str, str] = {}
         """The virtual hosts that may store nothing more, each with a reason for its publishers."""
         self._at_max_bytes: set[str] = set()
+        self._notified: set[int] = set()
         self.is_disk_low = False
         """True while so little disk space is left that the largest queues may not grow."""
         self._disk_margin_bytes = 0
@@ -272,16 +273,18 @@ class Shares:
             for peer in self._peers.links:
                 self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
         if report != previous or is_forced:
-            for group in previous.queues | report.queues:
-                self._notify_leader(group, is_over_share=report.queues.get(group) == "memory")
             self._apply()
 
-    def _notify_leader(self, group: int, *, is_over_share: bool) -> None:
-        """Let a transient queue compact its log, and end the MQTT sessions that keep it over its share."""
-        replica = self._queues.replicas.get(group)
-        if replica is not None and replica.leader is not None and not isinstance(replica, DurableReplica):
-            replica.leader.limits.is_over_share = is_over_share
-            self._queues.schedule_leader(replica)
+    def _notify_leaders(self, groups: set[int]) -> None:
+        """Let the leaders of the queues that use too much memory on any node free what they can."""
+        previous, self._notified = self._notified, groups
+        for group in sorted(previous | groups):
+            replica = self._queues.replicas.get(group)
+            if replica is not None and replica.leader is not None:
+                limits = replica.leader.limits
+                limits.is_over_share = group in groups
+                limits.forgets_keys &= limits.is_over_share
+                self._queues.schedule_leader(replica)
 
     def _measure_queue(self, group: int) -> None:
         replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
@@ -376,6 +379,14 @@ class Shares:
         for group in restrictions.keys() - self._queues.restrictions.keys():
             _log.warning("publishers blocked: %s", restrictions[group])
         self._queues.restrict(restrictions)
+        self._notify_leaders(
+            {
+                group
+                for report in reports.values()
+                for group, item in report.queues.items()
+                if item == "memory"
+            }
+        )
         self._queues.max_delivery_bytes = {
             (node, name): size
             for node, report in reports.items()

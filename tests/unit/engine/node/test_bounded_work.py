@@ -351,6 +351,25 @@ def test_a_deletion_in_parts_is_answered_when_it_is_complete(
     run(scenario)
 
 
+@pytest.mark.parametrize("removed_count", [0, 2])
+def test_a_deletion_in_parts_is_completed_without_its_client(
+    run: Run, monkeypatch: pytest.MonkeyPatch, removed_count: int
+) -> None:
+    monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
+
+    async def scenario(broker: Broker) -> None:
+        client, vhost = await broker.connect(), broker.node.metadata.state.vhosts["/"]
+        await client.call(
+            m.ExchangeDeclare("x"), *(m.ExchangeBind("amq.direct", "x", key) for key in "abcdefghij")
+        )
+        pending = broker.node.service.submit(commands.delete_exchange("/", "x"), lambda result: None, 0)
+        await until(lambda: len(vhost.bindings) <= 10 - removed_count)
+        broker.node.service.withdraw(pending)
+        await until(lambda: "x" not in vhost.exchanges)
+
+    run(scenario)
+
+
 def test_auto_delete_exchanges_are_removed_in_parts(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1000)
 

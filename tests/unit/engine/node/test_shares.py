@@ -6,6 +6,9 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.queue import deduplication
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.session import expiry_and_limits
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
@@ -135,6 +138,57 @@ def test_an_old_unacked_message_does_not_keep_a_drained_queue_restricted(run: Ru
         await publish_until_blocked(filler, publish(1, BODY))
         await consumer.call(m.BasicGet("q"), m.QueuePurge("q"))
         await filler.expect(m.ConnectionUnblocked)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("has_ttl", [True, False])
+def test_deduplication_keys_of_a_restricted_queue_expire_or_are_purged(
+    run: Run, monkeypatch: pytest.MonkeyPatch, has_ttl: bool
+) -> None:
+    monkeypatch.setattr(
+        deduplication.DeduplicationCache, "memory_bytes", lambda self: self._window_key_count * MIB
+    )
+
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        arguments = {"x-message-deduplication": True, "x-cache-ttl" if has_ttl else "x-cache-size": 1000}
+        await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
+        keys = (BasicProperties(headers={"x-deduplication-header": number}) for number in range(20))
+        client.send(*(publish(1, properties=properties) for properties in keys))
+        await until(lambda: broker.node.queues.restrictions)
+        if not has_ttl:
+            await client.call(m.QueuePurge("q"))
+        await until(lambda: not broker.node.queues.restrictions)
+
+    run(scenario)
+
+
+def test_a_restricted_queue_delivers_no_new_messages_while_many_wait_for_a_retry(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry_and_limits, "MIN_HELD_RETRIES", 5)
+    monkeypatch.setattr(QueueState, "memory_bytes", lambda self: len(self.retries) * MIB)
+
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        arguments = {
+            "x-queue-type": "quorum",
+            "x-delayed-retry-type": "all",
+            "x-delayed-retry-min": 3_600_000,
+        }
+        await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
+        client.send(publish(1) * 1000)
+        await until(lambda: broker.messages("q") == 1000)
+        await client.call(*[m.BasicGet("q")] * 10)
+        client.send(m.BasicNack(0, multiple=True, requeue=True))
+        await until(lambda: broker.node.queues.restrictions)
+        state = broker.node.queues.replicas[broker.node.metadata.state.queue("/", "q").group].state
+        watermark = state.watermark
+        await client.call(m.BasicConsume("q", no_ack=True))
+        await until(lambda: state.messages == 1010 - watermark)
+        await client.call(m.QueueDeclare("q", passive=True))
+        assert state.watermark == watermark < 1000
 
     run(scenario)
 

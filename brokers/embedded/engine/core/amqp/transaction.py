@@ -94,7 +94,10 @@ class Transaction:
                 if (held_tag <= tag or tag == 0) and held_tag not in self._tags
             ]
         self._tags.update(tags)
-        self._settlements.append((outcome, tags))
+        if self._settlements and self._settlements[-1][0] is outcome:
+            self._settlements[-1][1].extend(tags)
+        else:
+            self._settlements.append((outcome, tags))
 
     def recover(self, unacked: Unacked) -> PositionGroups:
         """Remove and return the unacked deliveries that this transaction has not settled."""

@@ -50,6 +50,10 @@ MAX_WINDOWS = 1000
 The least recently used is evicted.
 """
 NEVER_EXPIRES = 2**63
+MAX_EXPIRED_KEYS: Final = 8192
+"""The number of keys that one ``EXPIRE_KEYS`` entry removes."""
+MIN_UNIQUE_PUBLISH_TTL_MS: Final = 60_000
+"""Replaces the lifetime of ``UNIQUE_PUBLISH_RULE`` while the keys use too much memory."""
 
 IN_QUEUE, OWN_WINDOW = 0, 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
@@ -245,6 +249,25 @@ class DeduplicationCache:
         window[key.digest] = stamp + key.ttl if key.ttl else NEVER_EXPIRES
         self._window_key_count += 1
         return False
+
+    def find_expired(self, now: int) -> tuple[int, int] | None:
+        """Return the arguments with which ``expire`` would free memory at ``now`` (ms), or None."""
+        for scope, window in self._windows.items():
+            is_unique = scope == UNIQUE_PUBLISH_RULE.scope
+            stamp = now + UNIQUE_PUBLISH_RULE.ttl - MIN_UNIQUE_PUBLISH_TTL_MS if is_unique else now
+            if window and next(iter(window.values())) <= stamp:
+                return scope, stamp
+        return None
+
+    def expire(self, scope: int, stamp: int) -> None:
+        window = self._windows.get(scope)
+        for _ in range(MAX_EXPIRED_KEYS):
+            if not window or next(iter(window.values())) > stamp:
+                break
+            window.popitem(last=False)
+            self._window_key_count -= 1
+        if window is not None and not window:
+            del self._windows[scope]
 
     def release(self, first: int, end: int) -> None:
         """Forget the deduplication keys of messages [first, end), which were removed or are being dead-lettered."""

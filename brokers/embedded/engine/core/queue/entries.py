@@ -24,6 +24,7 @@ GATE: Final = 12
 """See ``gate_record``."""
 REPLICATED, GAP, BASE, PROMOTE = range(13, 17)
 """See ``standby_entries``."""
+EXPIRE_KEYS: Final = 17
 PUBLISH_KINDS: Final = (PUBLISH, KEYED)
 """The entry kinds that publish messages."""
 BULK_KINDS: Final = (*PUBLISH_KINDS, MOVE, JOURNAL)
@@ -39,6 +40,7 @@ _RETRY_DELAY: Final = Struct(">QQ")
 _DEAD_HEADER: Final = Struct(">BBQI")
 _RETRY_HEADER: Final = Struct(">BQI")
 _WATERMARK_ENTRY: Final = Struct(">BQ")
+_EXPIRE_KEYS_ENTRY: Final = Struct(">BQQ")
 _MESSAGE_HEADER: Final = Struct(">HI")
 _RUN: Final = Struct(">QQ")
 _key = Struct(">I16sQQQ")
@@ -413,6 +415,16 @@ def encode_retry(due: int, runs: Sequence[Run]) -> bytes:
 def encode_watermark(position: int) -> bytes:
     """Encode an entry that allows the delivery of the messages below ``position``."""
     return _WATERMARK_ENTRY.pack(WATERMARK, position)
+
+
+def encode_expire_keys(scope: int, stamp: int) -> bytes:
+    """Encode an entry that removes the oldest deduplication keys of a window, if they expire by ``stamp``."""
+    return _EXPIRE_KEYS_ENTRY.pack(EXPIRE_KEYS, scope, stamp)
+
+
+def decode_expire_keys(payload: bytes) -> tuple[int, int]:
+    _, scope, stamp = _EXPIRE_KEYS_ENTRY.unpack_from(payload)
+    return scope, stamp
 
 
 def encode_close(reason: str) -> bytes:

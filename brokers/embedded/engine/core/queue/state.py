@@ -317,6 +317,9 @@ class QueueState:
         if kind == entries.CLOSE:
             self.closed = entries.decode_close(payload)
             return Closed(self.closed)
+        if kind == entries.EXPIRE_KEYS:
+            self.keys.expire(*entries.decode_expire_keys(payload))
+            return self.watermark
         if kind == entries.LOST:
             raise entries.EntryLost(index)
         self._apply_standby_entry(index, payload)

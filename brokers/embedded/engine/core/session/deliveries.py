@@ -211,7 +211,7 @@ class Deliveries:
         dispatcher = self._dispatcher
         if dispatcher.is_gated and not self._gate.allowance:
             return dispatcher.ready > 0 and self._gate.should_get_wait
-        return dispatcher.may_have_more()
+        return dispatcher.may_have_more() and not self._limits.holds_first_deliveries
 
     def serve_readers(self) -> bool:
         """Deliver to stream readers. Return whether work remains for another event loop iteration."""
@@ -276,7 +276,7 @@ class Deliveries:
             return False
         if self._dispatcher.is_gated and self._gate.paused:
             return False
-        if not (self._requests.gets or self._dispatcher.has_demand()):
+        if not (self._requests.gets or self._dispatcher.has_demand()) or self._limits.holds_first_deliveries:
             return False
         # Only messages below the committed watermark are delivered. A later leader therefore knows which
         # messages may have been delivered, and marks them as redelivered unless a consumer still holds them.

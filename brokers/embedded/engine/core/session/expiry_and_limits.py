@@ -18,6 +18,7 @@ from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expir
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.deduplication import NEVER_EXPIRES
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
@@ -43,6 +44,7 @@ EVICTION_DELAY_MS = 5000
 """A session queue that has been over its share of the memory for this long ends the sessions that hold it up."""
 EVICTION_DOUBLING_MS: Final = 500
 """The number of ended sessions doubles at this interval, so that few culprits cost few sessions."""
+MIN_HELD_RETRIES = 10_000
 NEVER: Final = 1 << 62
 
 
@@ -93,7 +95,9 @@ class ExpiryAndLimits:
         self.get_memory_room: Callable[[], int] = lambda: NEVER
         """Return the bytes, possibly negative, that a transient session queue's virtual host may still use."""
         self.is_over_share = False
-        """Set by the node while a transient queue uses too much memory. It must then run the leader."""
+        """Set by the node while a replica uses too much memory. It must then run the leader."""
+        self.forgets_keys = False
+        """Set by a purge, which also removes the unexpired deduplication keys if they use too much memory."""
         self.revoked: list[ConsumerState] = []
         """The consumers of ended sessions, which the leader must notify."""
         self._evict_at = self._limit_at = NEVER
@@ -212,7 +216,25 @@ class ExpiryAndLimits:
     @property
     def defers_requeues(self) -> bool:
         """True if requeued messages must wait until their new delivery count is committed."""
-        return self.settings.counts_deliveries or self.settings.delivery_limit is not None
+        settings = self.settings
+        return (settings.counts_deliveries or settings.delivery_limit is not None) and not self.skips_counts
+
+    @property
+    def skips_counts(self) -> bool:
+        """True if there is no memory for delivery counts, and only a header depends on them."""
+        settings = self.settings
+        return self.is_over_share and settings.delivery_limit is None and settings.delayed_retry is None
+
+    @property
+    def holds_first_deliveries(self) -> bool:
+        """True if the messages that wait for a retry use too much memory, so no further ones may fail."""
+        return self.is_over_share and len(self._state.retries) > MIN_HELD_RETRIES
+
+    def take_key_entry(self, now: int) -> bytes | None:
+        """Return an entry that frees deduplication keys. Otherwise only publishes do, which are held back now."""
+        expired = self._state.keys.find_expired(NEVER_EXPIRES if self.forgets_keys else now)
+        self.forgets_keys &= expired is not None
+        return None if expired is None else entries.encode_expire_keys(*expired)
 
     @property
     def requeues_to_back(self) -> bool:

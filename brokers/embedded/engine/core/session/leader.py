@@ -366,6 +366,9 @@ class QueueLeader:
         others = list(self.compactor.take_entries()) if self.compactor.is_active else []
         if self.deliveries.advance_watermark(now, piggyback=piggyback):
             others.append(self.deliveries.watermark_entry())
+        is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
+        if is_idle and (keys := self.limits.take_key_entry(now)) is not None:
+            others.append(keys)
         if (gate := self.gate.take_entry()) is not None:
             others.append(gate)
         if self.commands.closed and (close := self.commands.take_close_entry()) is not None:

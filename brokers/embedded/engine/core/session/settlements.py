@@ -198,7 +198,7 @@ class Settlements:
             requeued = self._dispatcher.release([(first, end)], park, seen=reason is not ReturnReason.UNSENT)
             self._recorder.record(event, recipient, requeued)
             self._limits.may_exceed_limit = True
-            if reason is ReturnReason.FAILED:
+            if reason is ReturnReason.FAILED and not self._limits.skips_counts:
                 self._failed_deliveries += requeued
             if park:
                 self._limits.add_parked(count_positions(requeued))

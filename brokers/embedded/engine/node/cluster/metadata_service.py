@@ -43,9 +43,13 @@ class PendingCommand:
     payload: bytes = b""
     events: tuple[Event, ...] = ()
     """Those of the parts that were applied so far."""
-    is_withdrawn: bool = False
+    has_begun: bool = False
     resend_at: float = 0.0
     was_sent: bool = False
+
+
+def _ignore(result: Result) -> None:
+    """Stand in for the callback of a command whose submitter no longer waits."""
 
 
 class MetadataService:
@@ -113,9 +117,13 @@ class MetadataService:
                 del self._in_flight[pending.lane]
 
     def withdraw(self, pending: PendingCommand) -> bool:
-        """Stop sending a command, even if it is unfinished. Return whether it has ever left this node."""
-        pending.is_withdrawn = True
-        self._remove(pending)
+        """Stop sending a command, and never report its result. Return whether it has ever left this node.
+
+        A removal that has begun is still completed.
+        """
+        pending.on_applied = _ignore
+        if not pending.has_begun:
+            self._remove(pending)
         return pending.was_sent
 
     def _on_applied(self, pending: PendingCommand, result: Result) -> None:
@@ -123,6 +131,7 @@ class MetadataService:
         self._start_waiting(pending.lane)
         pending.events += result.events
         if result.value == UNFINISHED:
+            pending.has_begun = True
             self._unfinished.append(pending, pending.lane)
         else:
             pending.on_applied(replace(result, events=pending.events))
@@ -138,8 +147,8 @@ class MetadataService:
         A faster pace would leave the busy nodes behind, which then lose their topology lease.
         """
         self._now = now
-        if self._unfinished.count and not (unfinished := self._unfinished.pop()).is_withdrawn:
-            self._enqueue(unfinished)
+        if self._unfinished.count:
+            self._enqueue(self._unfinished.pop())
         for lane in list(self._waiting):
             self._start_waiting(lane)
         for pending in self._pending.values():
@@ -164,6 +173,8 @@ class MetadataService:
                     self._on_own_change(command, result)
                 if serial in self._pending:
                     self._on_applied(self._pending[serial], result)
+                elif result.value == UNFINISHED and not result.is_duplicate:  # It was withdrawn too late.
+                    self.submit(command, _ignore, self._now)
             case [int(boot), _]:
                 return boot
         return None

@@ -58,6 +58,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.shares import Shares
 
 
+MAX_PROMPT_RELEASES = 1000
+"""A closed connection's channels with more consumers than this may be released in later time slices."""
+
 CAPABILITIES = {
     "publisher_confirms": True,
     "exchange_exchange_bindings": True,
@@ -295,7 +298,11 @@ class NodeBroker:
         return self.registry.admit_channel(connection)
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
-        self.subscriptions.release(channel, consumers)
+        release = partial(self.subscriptions.release, channel, consumers)
+        if channel.connection.is_released and len(consumers) > MAX_PROMPT_RELEASES:
+            self.slice.run(release, vhost=channel.connection.vhost)
+        else:
+            release()
         self.requests.abandon(channel)
         self._replies.forget(channel)
         self.router.forget_channel(channel)
