@@ -315,11 +315,15 @@ class AmqpSocket(asyncio.BufferedProtocol):
                 self._backlog_bytes += size
         if self._backlog and not self._is_writing_paused:
             self._write_backlog(transport)
+        was_closed = connection.is_closed
         connection.update_memory(
             transport.get_write_buffer_size() + self._backlog_bytes + self._undecoded_bytes
         )
         if connection.is_closed:
-            self._half_close(transport)
+            if was_closed:
+                self._half_close(transport)
+            else:
+                self._wake()  # It was just evicted, and the reason is not written yet.
             return
         is_input_waiting = connection.is_paused or self._has_undecoded_input
         if self._is_reading_paused or self._is_writing_paused or self._backlog or is_input_waiting:
