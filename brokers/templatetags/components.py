@@ -94,6 +94,8 @@ def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, s
     if owner.connection_id:
         link = dialog_link(context, "connection-close", owner.connection_id)
     elif owner.kind == "queue":
+        if (queue := context["state"].queues.get(key)) is not None and not queue.expects_consumers:
+            return {}  # A stream or an MQTT queue is limited with a policy.
         label, link = _("Purge…"), dialog_link(context, "queue-purge", *key)
     elif owner.kind == "link":
         links = (context["state"].health or Health()).links

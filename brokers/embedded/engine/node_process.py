@@ -513,6 +513,7 @@ class Node:
             if time.monotonic() > started_at + MAX_TURN_S:
                 self.scheduler.slice.record(started_at, "replication, publishes and deliveries")
             self.scheduler.end_turn()
+            self.queues.restart_delivery_slice()
             if self.queues.stale_stats:
                 self.view.on_queues_changed()
         except Exception as error:

@@ -145,6 +145,7 @@ class ResourceOwner:
     """The name of the connection, link or queue. Empty for the kinds that exist once per virtual host."""
     bytes: int
     connection_id: str = ""
+    """Of a connection, or of the owner of an exclusive queue."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,6 +108,7 @@ class ClientConnection(Hashable, Protocol):
     """The user's hash at the login. The broker sets it together with ``user`` and ``token``."""
     client_id: str | None
     """Set for an MQTT client."""
+    protocol: str
     vhost: str
     client_properties: Table
     is_direct: bool

@@ -6,6 +6,7 @@ import os
 import resource
 import time
 from collections import Counter
+from collections.abc import Mapping
 from heapq import nlargest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -15,10 +16,10 @@ import msgspec
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.rows import NodeState, Row, row_of
-from brokers.embedded.engine.core.accounting import ResourceAccount
+from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.catch_up import CatchUp
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.node.alarms import resident_bytes
@@ -209,8 +210,8 @@ class Statistics(Component):
             ),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
-            memory_owners=_list_largest_owners(shares.memory),
-            disk_owners=_list_largest_owners(shares.disk),
+            memory_owners=_list_largest_owners(shares.memory, self._metadata.state.by_group),
+            disk_owners=_list_largest_owners(shares.disk, self._metadata.state.by_group),
             memory_by_vhost={
                 name: usage.size
                 for name, usage in shares.memory.vhosts.items()
@@ -280,7 +281,12 @@ class Statistics(Component):
         return {"vhosts": vhosts, "users": users, "user_channels": channels}
 
 
-def _list_largest_owners(account: ResourceAccount) -> tuple[Any, ...]:
+def _list_largest_owners(account: ResourceAccount, queues: Mapping[int, QueueInfo]) -> tuple[Any, ...]:
+    def get_connection_id(owner: Owner) -> str:
+        if isinstance(owner.id, str):
+            return owner.id
+        return (queues[owner.id].exclusive or "") if owner.id in queues else ""
+
     usages = nlargest(MAX_LISTED_OWNERS, account.vhosts.values(), key=attrgetter("size"))
     owners = (owner for usage in usages if usage.name != CONSOLE_VHOST for owner in usage.list_owners())
     return tuple(
@@ -290,7 +296,7 @@ def _list_largest_owners(account: ResourceAccount) -> tuple[Any, ...]:
             vhost=owner.usage.name,
             name=owner.name,
             bytes=owner.size,
-            connection_id=owner.id if isinstance(owner.id, str) else "",
+            connection_id=get_connection_id(owner),
         )
         for owner in nlargest(MAX_LISTED_OWNERS, owners, key=attrgetter("size"))
     )

@@ -168,10 +168,19 @@ def test_qos_0_messages_behind_a_qos_1_message_do_not_end_the_session(transient:
 
 def test_a_slow_session_in_memory_is_ended_instead_of_losing_qos_1_messages(transient: MqttQueue) -> None:
     transient.add("a1", 1)
-    transient.add("a2", 10)
+    transient.add("a2", 2)
+    transient.add("a2", 8)
     assert transient.get_revoked() == []
     transient.add("a2", 1)
     assert (transient.get_revoked(), transient.state.messages) == ([2], 1)
+
+
+def test_a_session_that_keeps_reading_is_not_ended_by_a_burst(transient: MqttQueue) -> None:
+    for _ in range(10):
+        transient.add("a1", 3)
+        transient.leader.receive(NODE, m.Credit(1, 1, 1, 0))
+        transient.run_until_idle()
+    assert (transient.get_revoked(), transient.ready) == ([], 20)
 
 
 def test_a_queue_over_its_share_ends_the_session_with_the_oldest_message(transient: MqttQueue) -> None:

@@ -13,6 +13,7 @@ import pytest
 from brokers.embedded.engine.control.protocol import ControlError, encode
 from brokers.embedded.engine.control.server import ROWS_PER_SLICE, encode_cooperatively
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.metadata import budget, commands
@@ -24,7 +25,7 @@ from brokers.embedded.engine.management import client_details
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.queues import dead_letters, delays
+from brokers.embedded.engine.node.queues import dead_letters, delays, manager
 from brokers.embedded.engine.node_process import Node
 from brokers.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -366,6 +367,36 @@ def test_a_deletion_in_parts_is_completed_without_its_client(
         await until(lambda: len(vhost.bindings) <= 10 - removed_count)
         broker.node.service.withdraw(pending)
         await until(lambda: "x" not in vhost.exchanges)
+
+    run(scenario)
+
+
+def test_large_deliveries_are_split_and_spread_over_iterations_in_order(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manager, "DELIVERY_SLICE_S", 0)
+
+    async def scenario(broker: Broker) -> None:
+        client, keys, batches = (
+            await broker.connect(),
+            [str(number) for number in range(12)],
+            list[list[int]](),
+        )
+        await client.call(m.QueueDeclare("q"), m.QueueBind("q", "amq.fanout"))
+        client.send(
+            b"".join(publish(1, bytes(40_000), exchange="amq.fanout", routing_key=key) for key in keys)
+        )
+        await until(lambda: broker.messages("q") == len(keys))
+        client.socket.connection.protocol = "STOMP"
+        monkeypatch.setattr(
+            Consumer,
+            "deliver",
+            lambda self, batch: batches.append([int(item[2][-2:].lstrip(b"\1")) for item in batch]),
+        )
+        await client.call(m.BasicConsume("q"))
+        await until(lambda: sum(map(len, batches)) == len(keys))
+        assert [number for batch in batches for number in batch] == list(range(12))
+        assert max(map(len, batches)) == 3
 
     run(scenario)
 

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.assembly import PUBLISH
 from brokers.embedded.engine.core.amqp.channel import Channel, ChannelState
-from brokers.embedded.engine.core.amqp.constants import ConnectionSettings, ConnectionState
+from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL, ConnectionSettings, ConnectionState
 from brokers.embedded.engine.core.amqp.control import handle_control_frame
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import (
@@ -104,7 +104,6 @@ class ReadBuffer:
 
 __all__ = ["Connection", "ConnectionSettings", "ConnectionState"]
 
-AMQP_PROTOCOL: Final = "AMQP 0-9-1"
 _NO_LIMIT: Final = 2**32
 _ACK: Final = b"\x00\x3c\x00\x50"
 """The class and method IDs of ``basic.ack``."""

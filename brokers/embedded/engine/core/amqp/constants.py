@@ -61,6 +61,7 @@ MAX_SHORT: Final = 65535
 """The largest ``channel_max`` and ``heartbeat`` that ``connection.tune`` can carry."""
 MAX_FRAME_BYTES: Final = 1 << 20
 """The largest configurable ``frame_max``. Each connection may buffer one frame outside of the memory accounting."""
+AMQP_PROTOCOL: Final = "AMQP 0-9-1"
 MAX_MESSAGE_BYTES: Final = 128 << 20
 """The largest configurable message size. A message is replicated, backed up and redriven in one piece."""
 EXTERNAL = "EXTERNAL"

@@ -20,6 +20,7 @@ class Backlog:
         "_head",
         "_returned",
         "_sizes",
+        "added_bytes",
         "bytes",
         "charged_to",
         "is_charged",
@@ -31,6 +32,8 @@ class Backlog:
     def __init__(self) -> None:
         self.positions = IntervalSet()
         self.bytes = self._head = 0
+        self.added_bytes = 0
+        """The bytes that have arrived since a message last left."""
         self._sizes = array("I")
         """From ``_head`` on, the sizes of the messages that are not in ``_returned``."""
         self._returned: list[tuple[int, int]] = []
@@ -46,6 +49,7 @@ class Backlog:
     def add(self, position: int, size: int, is_returned: bool) -> None:
         if self.positions.add(position, position + 1):
             self.bytes += size
+            self.added_bytes += size
             self.is_charged = False
             if is_returned:
                 heappush(self._returned, (position, size))
@@ -54,7 +58,8 @@ class Backlog:
 
     def remove_below(self, end: int) -> None:
         count, self.is_charged = self.positions.size, False
-        self.positions.remove(0, end)
+        if self.positions.remove(0, end):
+            self.added_bytes = 0
         if not self.positions.size:  # The usual case for a connected client.
             self.bytes, self._head = 0, len(self._sizes)
             self._returned.clear()

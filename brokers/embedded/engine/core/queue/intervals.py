@@ -42,6 +42,9 @@ class IntervalSet:
         block = self._blocks[-1]
         return block[-1] if block else 0
 
+    def count_runs(self) -> int:
+        return sum([len(block) for block in self._blocks]) // 2
+
     def __contains__(self, position: int) -> bool:
         block = self._blocks[bisect_right(self._first_bounds, position, 1) - 1]
         return bisect_right(block, position) % 2 == 1

@@ -97,8 +97,8 @@ class Recipients:
         """The position below which all messages of a recipient must be dropped."""
         self.max_length = self.max_bytes = UNLIMITED
         """The limits of each recipient."""
-        self.memory_room = UNLIMITED
-        """A session loses QoS 0 messages above a quarter of these bytes, and is ended above half of them."""
+        self.memory_room = self._max_session_memory = UNLIMITED
+        """A session loses QoS 0 messages above a quarter of these bytes, and may be ended above half of them."""
         self.quotas = UserQuotas()
         self.find_user: Callable[[str], str] = lambda recipient: ""
         self._refused = IntervalSet()
@@ -268,6 +268,7 @@ class Recipients:
 
     def configure(self, settings: QueueSettings) -> None:
         self.max_length, self.max_bytes = settings.max_recipient_length, settings.max_recipient_bytes
+        self._max_session_memory = settings.max_session_memory or UNLIMITED
         self.quotas.set_limits(settings.max_user_length, settings.max_user_bytes)
         self.recheck()
 
@@ -318,7 +319,11 @@ class Recipients:
             if is_droppable(self.read_header(first)):
                 return first + 1  # Unlike dropping the newest message, this frees the start of the log.
             backlog.is_full = True
-            if size > max(MIN_EVICTION_BYTES, self.memory_room // 2):
+            # A client that keeps reading slows the publishers down instead, through its queue's restriction.
+            is_stalled = 2 * backlog.added_bytes > size
+            if size > max(
+                MIN_EVICTION_BYTES, self.memory_room // 2 if is_stalled else self._max_session_memory
+            ):
                 self.evicted.append(key)
         return first
 

@@ -41,6 +41,8 @@ MAX_ORIGINS: Final = 256
 The one that published least recently is evicted.
 """
 FAILED_MESSAGE_BYTES: Final = 100
+GAP_BYTES: Final = 120
+"""The memory for a range of settled messages between unsettled ones, including the leader's."""
 USUAL_PROPERTY_BYTES: Final = 200
 MAX_PRIORITY: Final = 255
 MAX_REJECTED_BATCHES: Final = 1024
@@ -233,7 +235,8 @@ class QueueState:
     def memory_bytes(self) -> int:
         """Return a lower bound for the memory of the indexes, keys and tables of failed messages."""
         failed_count = len(self.counts) + len(self.dying) + len(self.retries)
-        return RUN_BYTES * len(self.index) + FAILED_MESSAGE_BYTES * failed_count + self.keys.memory_bytes()
+        index_bytes = RUN_BYTES * len(self.index) + GAP_BYTES * max(0, self.settled.count_runs() - 1)
+        return index_bytes + FAILED_MESSAGE_BYTES * failed_count + self.keys.memory_bytes()
 
     def estimate_stored_bytes(self) -> int:
         """Return the size of the unsettled messages, including their properties.

@@ -34,6 +34,7 @@ class QueueLink:
         identify: Returns a consumer's encoded ``ConsumerIdentity``.
         admit: Called before each delivery. It may close the consumer's channel, or return False to make the
             link hold its deliveries until ``resume_deliveries``.
+        is_out_of_time: Returns whether further deliveries must wait for ``resume_deliveries`` too.
         schedule_acks: Schedules a call of ``settlements.release_acks`` within a few milliseconds.
         measurements: Receives the confirm latencies, processing times and message sizes.
     """
@@ -50,6 +51,7 @@ class QueueLink:
         congested: Callable[[ClientConsumer], bool],
         identify: Callable[[ClientConsumer], bytes] = lambda consumer: b"",
         admit: Callable[[ClientConsumer], bool] = lambda consumer: True,
+        is_out_of_time: Callable[[], bool] = bool,
         schedule_acks: Callable[[QueueLink], None] = lambda link: link.settlements.release_acks(),
         measurements: Measurements | None = None,
     ) -> None:
@@ -70,6 +72,7 @@ class QueueLink:
         """
         self.send = send
         self._request_flush = mark
+        self._is_out_of_time = is_out_of_time
         self.measurements = Measurements() if measurements is None else measurements
         self.publishes = LinkPublishes(self, origin, backlog)
         self.settlements: LinkSettlements = LinkSettlements(self, schedule_acks)
@@ -142,10 +145,14 @@ class QueueLink:
 
     def receive(self, node: int, message: m.Message) -> None:
         """Handle a message from the current or a former leader on ``node``."""
-        if (
+        if isinstance(message, m.Deliver) and (parts := self.consumers.split_for_translation(message)):
+            for delivery in parts:
+                self.receive(node, delivery)
+        elif (
             self._follows_deliveries(message)
             if self.held_messages
-            else not self.consumers.is_admitted(message)
+            else (isinstance(message, m.Deliver) and self._is_out_of_time())
+            or not self.consumers.is_admitted(message)
         ):
             self.held_messages.append((node, message))
         else:
@@ -158,6 +165,8 @@ class QueueLink:
             node, message = self.held_messages.popleft()
             part, handler = _HANDLERS[type(message)]
             handler(part(self), node, message)
+            if self._is_out_of_time():
+                break
 
     def _follows_deliveries(self, message: m.Message) -> bool:
         if isinstance(message, m.QueryResponse):

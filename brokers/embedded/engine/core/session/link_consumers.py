@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
+from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
 from brokers.embedded.engine.core.histograms import Histogram, RecentHistogram, count_values
 from brokers.embedded.engine.core.queue import entries
@@ -25,6 +27,9 @@ WINDOW_MESSAGES: Final = 1024
 MIN_WINDOW_BYTES: Final = 16 << 10
 WINDOW_ROOM_DIVISOR: Final = 8
 """The windows of a virtual host's consumers together take about this part of its remaining memory."""
+
+MAX_TRANSLATED_BYTES: Final = 128 << 10
+"""A larger delivery to an MQTT or STOMP client is split, because their front ends decode all headers."""
 
 _UNSENT: Final = Outcome.UNSENT
 
@@ -235,6 +240,27 @@ class LinkConsumers:
     def resend_gets(self, leader: int) -> None:
         for get, _, _ in self.gets.values():
             self._link.send(leader, get)
+
+    def split_for_translation(self, message: m.Deliver) -> list[m.Deliver]:
+        """Return the parts in which a delivery must be handled, or an empty list if it needs no splitting."""
+        pieces = message.pieces
+        if len(pieces) == 1 and (len(pieces[0][2]) == 1 or len(pieces[0][3]) <= MAX_TRANSLATED_BYTES):
+            return []
+        linked = self.by_number.get(message.consumer)
+        if linked is None or linked.consumer.channel.connection.protocol == AMQP_PROTOCOL:
+            return []
+        if sum([len(piece[3]) for piece in pieces]) <= MAX_TRANSLATED_BYTES:
+            return []
+        parts = []
+        for first, is_redelivered, ends, data in pieces:
+            start = offset = 0
+            while start < len(ends):
+                stop = max(start + 1, bisect_right(ends, offset + MAX_TRANSLATED_BYTES))
+                part_ends = [end - offset for end in ends[start:stop]]
+                piece = first + start, is_redelivered, part_ends, data[offset : ends[stop - 1]]
+                parts.append(m.Deliver(message.group, message.consumer, [piece]))
+                start, offset = stop, ends[stop - 1]
+        return parts
 
     def is_admitted(self, message: m.Message) -> bool:
         """Return False if ``message`` is a delivery that has to wait for a permission check."""

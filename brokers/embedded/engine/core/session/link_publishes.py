@@ -305,7 +305,7 @@ class LinkPublishes:
             return False
         # Internal messages count toward the limit while they wait, so they could keep it exceeded forever.
         is_exempt = is_internal and not (backlog.blocks_copies and self.has_internal_copies)
-        if backlog.restriction and not (batch.is_sent or is_exempt):
+        if backlog.restriction and needs_disk and not (batch.is_sent or is_exempt):
             return False
         if not (batch.is_sent or backlog.has_room):
             backlog.waiting[self._link] = None

@@ -62,6 +62,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.revocation import Revocation
 
 
+DELIVERY_SLICE_S: Final = 0.03
+"""Deliveries that arrive later in an event loop iteration wait for a tick."""
 GROWTH_CHECK_BYTES: Final = 1 << 20
 
 _LEADER_MESSAGES: Final = frozenset(QueueLeader.handlers)
@@ -118,6 +120,8 @@ class Queues:
         self.on_growth: Callable[[], object] = bool
         """Called whenever this node's leaders have proposed ``GROWTH_CHECK_BYTES``."""
         self._proposed_bytes = 0
+        self._delivery_deadline = 0.0
+        """0 until the first delivery of an event loop iteration."""
         self.measurements = Measurements(time.monotonic)
         self.fences = Fences(self._local.me.id, self._on_fault)
         self.replicas: dict[int, QueueReplica] = {}
@@ -225,6 +229,7 @@ class Queues:
                 congested=self._is_congested,
                 identify=encode_consumer_identity,
                 admit=self._admit_delivery,
+                is_out_of_time=self._is_delivery_time_over,
                 schedule_acks=self._links_with_delayed_acks.append,
                 measurements=self.measurements,
             )
@@ -258,11 +263,21 @@ class Queues:
         # Without a lease, this node may have missed a revocation that was reported as done.
         return self._lease.is_current() and self._revocation.admit_delivery(consumer)
 
+    def restart_delivery_slice(self) -> None:
+        self._delivery_deadline = 0.0
+
+    def _is_delivery_time_over(self) -> bool:
+        now = monotonic()
+        if not self._delivery_deadline:
+            self._delivery_deadline = now + DELIVERY_SLICE_S
+        return now >= self._delivery_deadline
+
     def resume_deliveries(self) -> None:
-        """Retry the deliveries that were held back for a permission check, for one time slice.
+        """Retry the deliveries that were held back for a permission check or for lack of time.
 
         Called on every tick.
         """
+        self.restart_delivery_slice()
         for link in self._links_with_held_deliveries.take():
             with QueueFaultGuard(link.group, self._on_link_fault):
                 link.resume_deliveries()
