@@ -11,7 +11,7 @@ import pytest
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, DEFAULT_NODES
 from brokers.embedded.engine.core.amqp import constants as amqp
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPES
-from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK
+from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK, ResourceLimits
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.environment import VARIABLES, ConfigError, Environment, env
 from brokers.environment.variable import MailServer
@@ -103,8 +103,9 @@ def test_variable_is_read_at_each_access(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_schema_agrees_with_the_constants_of_the_engine() -> None:
     defaults, settings = Environment({}), amqp.ConnectionSettings(str)
-    for field in ("heartbeat", "frame_max", "channel_max", "max_message_size"):
+    for field in ("heartbeat", "frame_max", "channel_max"):
         assert getattr(defaults, f"MQ_{field.upper()}") == getattr(settings, field)
+    assert ResourceLimits(1 << 40, 0).max_message_bytes == settings.max_message_size
     assert defaults.MQ_AUTH_MECHANISMS == amqp.ALL_MECHANISMS
     assert defaults.MQ_CONSUMER_TIMEOUT == 1_800_000
     assert VARIABLES["MQ_FRAME_MAX"].kind.accepted.endswith(

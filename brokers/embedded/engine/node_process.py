@@ -451,6 +451,7 @@ class Node:
         await self.sites.contact_before_serving()
         if self.metadata.state.site.is_writable:  # A standby has the definitions of its primary.
             await self._definitions.run(self.calls.call)
+        self.alarms.check()  # The shares must be known before the first client.
         hosts = await self.listener.start()
         self.clock.in_use = True
         self.local.ready.set()

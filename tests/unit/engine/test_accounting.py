@@ -86,3 +86,25 @@ def test_the_totals_follow_any_sequence_of_changes(changes: list[tuple[int, int,
         owner.resize(0)
         assert (owner.reserved_size, owner in owner.group.owners) == (0, False)
     assert [usage.size for usage in account.vhosts.values()] == [0, 0]
+
+
+def test_the_guarantees_of_a_full_virtual_host_do_not_restrict_another() -> None:
+    account = ResourceAccount(1700)
+    account.has_several_vhosts, account.guaranteed = True, {"topology": 300, "queue": 10}
+    small = account.create_owner("small", "queue")
+    small.resize(100)
+    account.create_owner("full", "queue").resize(1400)
+    account.get_shared_owner("full", "topology").resize(300)
+    account.find_largest()
+    assert not small.is_over_share()
+    assert account.get_usage("full").room < 0
+
+
+def test_full_queues_leave_room_for_a_consumer_to_connect() -> None:
+    account = ResourceAccount(1000)
+    account.guaranteed = {"connections": 100}
+    connections = account.get_shared_owner("/", "connections")
+    connections.resize(200)
+    account.create_owner("/", "queue").resize(795)
+    assert not connections.is_over_share(1)
+    assert connections.is_over_share(100)

@@ -44,6 +44,9 @@ class ResourceAccount:
         self.has_several_vhosts = False
         """A single virtual host need not leave room for others."""
         self.used = 0
+        self.largest: VhostUsage | None = None
+        self.excess = 0
+        """What ``largest`` has taken beyond its share through guarantees. It does not reduce the others' room."""
         self.eviction_count = 0
         self.vhosts: dict[str, VhostUsage] = {}
 
@@ -52,6 +55,14 @@ class ResourceAccount:
         if usage is None:
             usage = self.vhosts[vhost] = VhostUsage(self, vhost)
         return usage
+
+    def find_largest(self) -> None:
+        """Update ``largest`` and ``excess``. Call this periodically."""
+        self.largest = largest = max(self.vhosts.values(), key=_get_size, default=None)
+        self.excess = 0
+        if largest is not None:
+            other_bytes = largest.size - largest.get_group("queue").size
+            self.excess = max(0, min(-largest.room, other_bytes, sum(self.guaranteed.values())))
 
     def create_owner(self, vhost: str, kind: OwnerKind, name: str = "") -> Owner:
         """Return an owner of size 0. Its only cleanup is ``resize(0)``."""
@@ -80,7 +91,7 @@ class VhostUsage:
     def room(self) -> int:
         """The size that the virtual host can add before it reaches its share. It is negative beyond that."""
         account = self.account
-        free = account.capacity - account.used
+        free = account.capacity - account.used + (0 if self is account.largest else account.excess)
         if self.name == BEFORE_LOGIN:
             return free // 2 - self.size  # Any host can connect, so these clients get a third at most.
         if not account.has_several_vhosts:
@@ -146,9 +157,13 @@ class OwnerGroup:
 
     def is_over_share(self, usage: VhostUsage, size: int, factor: int, added: int) -> bool:
         """Return whether a member of ``size`` would exceed its share if it grew by ``added``."""
-        if self.size - self.reserved_size + added <= usage.account.guaranteed.get(self.kind, 0):
+        guaranteed, room = usage.account.guaranteed.get(self.kind, 0), usage.room
+        if self.size - self.reserved_size + added <= guaranteed:
             return False
-        return size + added > factor * (usage.room - added)
+        if self.kind in ("connections", "topology"):
+            # Full queues must not lock out the consumers that would drain them.
+            room += min(guaranteed, usage.get_group("queue").size)
+        return size + added > factor * (room - added)
 
 
 class Owner:
@@ -232,6 +247,10 @@ def measure_table(table: object) -> int:
         elif isinstance(value, list):
             pending += value
     return size
+
+
+def _get_size(usage: VhostUsage) -> int:
+    return usage.size
 
 
 def _get_unreserved_size(owner: Owner) -> int:

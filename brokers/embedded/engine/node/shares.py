@@ -118,7 +118,7 @@ class Shares:
 
     @property
     def largest_vhost_bytes(self) -> int:
-        return max((usage.size for usage in self.memory.vhosts.values()), default=0)
+        return 0 if self.memory.largest is None else self.memory.largest.size
 
     def set_memory_capacity(self, resident_bytes: int, *, has_alarm: bool) -> None:
         """Let the owners have the memory that the rest of the process does not need.
@@ -254,6 +254,7 @@ class Shares:
             # The queues of a fan-out share their unsent messages.
             unsent_bytes = min(part.size - part.sent_bytes, backlog.window_bytes)
             self.memory.get_shared_owner(name, "publishes").resize(part.sent_bytes + unsent_bytes)
+        self.memory.find_largest()
         self.is_disk_low = self.disk.capacity - self.disk.used < self._disk_margin_bytes
         queues = self._find_over_limit()
         if self.is_disk_low:

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from brokers.embedded.engine.core.accounting import ResourceAccount
+from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import Delivery, Outcome
 from brokers.embedded.engine.core.queue import entries
@@ -33,7 +34,7 @@ GROUP = 7
 class FakeConsumer:
     """The subset of ``Consumer`` that a queue link uses."""
 
-    connection = SimpleNamespace(is_direct=False)
+    connection = SimpleNamespace(is_direct=False, protocol=AMQP_PROTOCOL)
     prefetch: int = 10
     granted_credit: int | None = None
     no_ack: bool = False

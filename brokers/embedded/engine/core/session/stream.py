@@ -210,7 +210,7 @@ class Readers:
         out: list[tuple[int, m.Message]] = []
         has_more = False
         for key, reader in list(self._readers.items()):
-            pieces = self._read_pieces(reader) if can_send_to(key[0]) else None
+            pieces = self._read_pieces(reader, is_out_of_time) if can_send_to(key[0]) else None
             if pieces:
                 out.append((key[0], m.Deliver(0, key[1], pieces)))
                 has_more |= reader.credit > 0 and reader.byte_credit > 0
@@ -220,7 +220,7 @@ class Readers:
                     break
         return out, has_more and any(r.position < self._state.next_position for r in self._readers.values())
 
-    def _read_pieces(self, reader: Reader) -> list[m.Piece]:
+    def _read_pieces(self, reader: Reader, is_out_of_time: Callable[[], bool]) -> list[m.Piece]:
         state = self._state
         reader.position = max(reader.position, self._first_readable)
         pieces: list[m.Piece] = []
@@ -230,6 +230,7 @@ class Readers:
             and reader.byte_credit > 0
             and size < MAX_READ_BYTES_PER_ITERATION
             and reader.position < state.next_position
+            and not (pieces and is_out_of_time())
         ):
             first = reader.position
             entry, base, count = state.index.find(first)
