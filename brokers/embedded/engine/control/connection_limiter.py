@@ -22,9 +22,9 @@ from brokers.embedded.engine.core.proxy_protocol import ProxyHeader
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 5.0
-TLS_HANDSHAKE_BYTES: Final = 160 << 10
+TLS_HANDSHAKE_BYTES: Final = 512 << 10
 """The memory that an unfinished handshake can take. The TLS library does not report the actual amount."""
-MIN_TLS_HANDSHAKES = 128
+MIN_TLS_HANDSHAKES = 64
 MAX_CLUSTER_HANDSHAKES: Final = 512
 """Maximum number of unauthenticated connections on the cluster port."""
 

@@ -34,6 +34,7 @@ POLL_INTERVAL_S: Final = 1.0
 SHUTDOWN_TIMEOUT_S: Final = 2.0
 """Time for the requests in progress to finish."""
 MAX_CONNECTIONS: Final = 2048
+TLS_HANDSHAKES_BYTES: Final = 128 << 20
 MAX_UNAUTHENTICATED: Final = 1024
 """Maximum number of connections that are idle or have not authenticated. One address may have half of them."""
 
@@ -56,7 +57,7 @@ class HttpServer:
         self._console = console
         self._tls = None if settings.tls is None else TlsCertificates(settings.tls)
         self._limiter = ConnectionLimiter(
-            "HTTP", MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED // 2, MAX_CONNECTIONS
+            "HTTP", MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED // 2, MAX_CONNECTIONS, TLS_HANDSHAKES_BYTES
         )
         self._budget = ProcessBudget(settings.max_body_bytes)
         self._state = ServerState()

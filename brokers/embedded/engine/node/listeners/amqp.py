@@ -582,7 +582,7 @@ class ListenerConfig:
             env.MQ_PROXY_PROTOCOL,
             http,
             ports,
-            limits.memory_bytes // 8,
+            limits.memory_bytes // 4,
         )
 
 
