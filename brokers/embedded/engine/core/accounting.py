@@ -19,6 +19,8 @@ BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
 """The owners whose memory the node can free by closing them. They count as one kind."""
 VHOST_FACTOR: Final = 16
 """A virtual host may use this multiple of the free capacity, which is 94% of it if the others are idle."""
+SMALL_VHOST_DIVISOR: Final = 6
+"""A virtual host below this part of the largest one keeps its room when the largest one exceeds its share."""
 OWNER_FACTOR: Final = 8
 """An owner is over its share above this multiple of its virtual host's room."""
 EVICTION_FACTOR: Final = 32
@@ -46,7 +48,7 @@ class ResourceAccount:
         self.used = 0
         self.largest: VhostUsage | None = None
         self.excess = 0
-        """What ``largest`` has taken beyond its share through guarantees. It does not reduce the others' room."""
+        """The size of ``largest`` beyond its share. It does not reduce the room of much smaller virtual hosts."""
         self.eviction_count = 0
         self.vhosts: dict[str, VhostUsage] = {}
 
@@ -61,8 +63,7 @@ class ResourceAccount:
         self.largest = largest = max(self.vhosts.values(), key=_get_size, default=None)
         self.excess = 0
         if largest is not None:
-            other_bytes = largest.size - largest.get_group("queue").size
-            self.excess = max(0, min(-largest.room, other_bytes, sum(self.guaranteed.values())))
+            self.excess = max(0, -largest.room)
 
     def create_owner(self, vhost: str, kind: OwnerKind, name: str = "") -> Owner:
         """Return an owner of size 0. Its only cleanup is ``resize(0)``."""
@@ -91,7 +92,13 @@ class VhostUsage:
     def room(self) -> int:
         """The size that the virtual host can add before it reaches its share. It is negative beyond that."""
         account = self.account
-        free = account.capacity - account.used + (0 if self is account.largest else account.excess)
+        free = account.capacity - account.used
+        if (
+            account.excess
+            and (largest := account.largest) is not None
+            and SMALL_VHOST_DIVISOR * self.size < largest.size
+        ):
+            free += account.excess
         if self.name == BEFORE_LOGIN:
             return free // 2 - self.size  # Any host can connect, so these clients get a third at most.
         if not account.has_several_vhosts:
