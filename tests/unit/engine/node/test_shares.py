@@ -152,7 +152,10 @@ def test_deduplication_keys_of_a_restricted_queue_expire_or_are_purged(
 
     async def scenario(broker: Broker) -> None:
         client = await connect(broker)
-        arguments = {"x-message-deduplication": True, "x-cache-ttl" if has_ttl else "x-cache-size": 1000}
+        arguments: dict[str, object] = {
+            "x-message-deduplication": True,
+            "x-cache-ttl" if has_ttl else "x-cache-size": 1000,
+        }
         await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
         keys = (BasicProperties(headers={"x-deduplication-header": number}) for number in range(20))
         client.send(*(publish(1, properties=properties) for properties in keys))
