@@ -73,8 +73,10 @@ class EmbeddedTopology(ControlCalls, Topology):
             "name"
         ]
 
-    def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
-        return self._call(api.DeleteQueue(queue[1], if_unused, if_empty, vhost=queue[0]))["messages"]
+    def delete_queue(
+        self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
+    ) -> int:
+        return self._call(api.DeleteQueue(queue[1], if_unused, if_empty, force, vhost=queue[0]))["messages"]
 
     def purge(self, queue: QueueKey) -> int:
         return self._call(api.PurgeQueue(queue[1], vhost=queue[0]))["messages"]

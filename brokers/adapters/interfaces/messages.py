@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
@@ -61,6 +61,8 @@ class DelayedSummary:
     next: float | None = None
     """The Unix time at which the first message is due."""
     last: float | None = None
+    blocked_targets: Sequence[str] = ()
+    """The full or fenced queues for which due messages are waiting."""
     unreadable_reason: str = ""
     """Why the messages cannot be read or released, or an empty string if they can."""
 

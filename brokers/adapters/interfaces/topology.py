@@ -119,10 +119,13 @@ class Topology(ABC):
         """Declare a queue and return its name, which is generated if ``name`` is empty. Idempotent."""
 
     @abstractmethod
-    def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
+    def delete_queue(
+        self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
+    ) -> int:
         """Delete a queue and return its ready message count. Raise ``RequestRejected`` if a condition fails.
 
-        ``if_empty`` counts unacknowledged messages on the embedded cluster, but not on RabbitMQ.
+        ``if_empty`` counts unacknowledged messages on the embedded cluster, but not on RabbitMQ. The embedded
+        cluster deletes a queue that is fenced or has no leader only with ``force``. RabbitMQ always does.
         """
 
     @abstractmethod

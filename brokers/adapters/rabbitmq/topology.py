@@ -273,7 +273,9 @@ class RabbitMQTopology(Topology):
         self._api.put("queues", vhost, name, body=body)
         return name
 
-    def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
+    def delete_queue(
+        self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
+    ) -> int:
         ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, **_condition_query({"if-empty": if_empty, "if-unused": if_unused}))
         return ready

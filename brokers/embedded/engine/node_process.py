@@ -342,6 +342,7 @@ class Node:
             lambda leader: queues.schedule_group(leader.group),
             queues.fences.guard,
             queues.exchange_taps,
+            queues.clock,
         )
         lifecycle = QueueLifecycle(cluster, messaging, store, self.delays, self.dead_letters, memberships)
         queues.observer = lifecycle

@@ -70,9 +70,8 @@ def _parse_rejection(error: ControlError) -> tuple[Reply, str]:
         raise from_control_error(error) from None
     if reply is Reply.NOT_ALLOWED:
         raise not_authorized(_ACCESS_REFUSED) from None
-    if reply is Reply.NOT_FOUND and explanation.startswith(("no queue", "no exchange")):
+    if reply is Reply.NOT_FOUND:
         raise missing_resource(explanation) from None
-    # AMQP also uses 404 for a queue without a leader, which an HTTP client must not mistake for a deleted queue.
-    if reply is Reply.NOT_FOUND or reply in _TEMPORARY_REPLIES:
+    if reply in _TEMPORARY_REPLIES:
         raise ApiError(HTTPStatus.SERVICE_UNAVAILABLE, "service_unavailable", explanation) from None
     return reply, explanation

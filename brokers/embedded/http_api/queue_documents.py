@@ -71,7 +71,8 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
         document["delivery_limit"] = "unlimited" if limit is None else limit
     if gate := row.get("gate"):
         document["delivery_gate"] = gate
-    if statistics is not None:
+    # As in RabbitMQ, the counts of an unavailable queue are omitted if they are unknown. They are not 0.
+    if statistics is not None and row["messages"] is not None:
         document |= statistics.lengths([row]) | storage_fields(row)
         document["consumers"], document["message_bytes"] = row["consumers"], row["bytes"]
         document["consumer_capacity"] = document["consumer_utilisation"] = row["consumer_utilisation"] or 0
@@ -84,6 +85,8 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
 
 def queue_totals(row: Row) -> dict[str, int]:
     """Return a queue's total, ready and unacked message counts, for the ``enable_queue_totals`` query option."""
+    if row["messages"] is None:
+        return {}
     messages, ready, unacked, *_ = QueueSample.from_row(row)
     return {"messages": messages, "messages_ready": ready, "messages_unacknowledged": unacked}
 

@@ -214,6 +214,13 @@ class DeleteQueueParameters(QueuesParameters):
         title=gettext_noop("Only if unused"),
         description=gettext_noop("Do not delete a queue that has consumers."),
     )
+    force: bool = Field(
+        default=False,
+        title=gettext_noop("Force"),
+        description=gettext_noop(
+            "Also delete a queue that is fenced or has no leader. Its messages are lost."
+        ),
+    )
 
 
 class DeleteQueue(BulkOperation[DeleteQueueParameters]):
@@ -234,6 +241,11 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         resolved = params.with_queues([queue.key for queue in queues] or queue_keys(params))
         if not queues:
             raise PreconditionFailed(_("None of the selected queues exist anymore."))
+        if not params.force and (fenced := [queue for queue in queues if queue.state == "fenced"]):
+            raise PreconditionFailed(
+                _('Fenced queues may hold messages that can be recovered: %s. Select "Force" to delete them.')
+                % describe_queues(fenced)
+            )
         queues = with_current_counts(cluster, queues)
         return Plan(
             tuple(_delete_lines(cluster, queues)),
@@ -247,7 +259,9 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         with_history = histories.limits_by_queue() if histories is not None else {}
 
         def delete(key: QueueKey) -> QueueActionResult:
-            count = topology.delete_queue(key, if_empty=params.if_empty, if_unused=params.if_unused)
+            count = topology.delete_queue(
+                key, if_empty=params.if_empty, if_unused=params.if_unused, force=params.force
+            )
             if histories is not None and key in with_history:
                 histories.disable(key)
             return QueueActionResult(count, evidence=count)

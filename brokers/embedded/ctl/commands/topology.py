@@ -115,15 +115,17 @@ def purge_queue(cli: Invocation) -> None:
         ) from error
 
 
-@commands.add("delete_queue", "[--vhost <vhost>] <queue> [--if-empty] [--if-unused]")
+@commands.add("delete_queue", "[--vhost <vhost>] <queue> [--if-empty] [--if-unused] [--force]")
 def delete_queue(cli: Invocation) -> Message:
-    """Delete a queue with its messages."""
+    """Delete a queue with its messages. A queue that is fenced or has no leader needs `--force`."""
     name = cli.arguments[0]
     conditions = [f"if queue is {state} " for state in ("empty", "unused") if f"if-{state}" in cli.options]
     cli.announce(f"Deleting queue '{name}' on vhost '{cli.vhost}' {'and '.join(conditions)}...")
     try:
         if_unused, if_empty = "if-unused" in cli.options, "if-empty" in cli.options
-        deleted = cli.change(api.DeleteQueue(name, if_unused, if_empty, vhost=cli.vhost))
+        deleted = cli.change(
+            api.DeleteQueue(name, if_unused, if_empty, "force" in cli.options, vhost=cli.vhost)
+        )
     except ControlError as error:
         if error.code == protocol.NOT_FOUND:
             raise failure(ExitCode.USAGE, "No such queue was found") from error

@@ -429,6 +429,8 @@ class Queue:
     max_bytes: int | None = None
     fault: str | None = None
     """The error that fenced (disabled) a replica of this queue, or None."""
+    blocked_targets: tuple[str, ...] = ()
+    """The full or fenced queues for which dead letters of this queue are waiting."""
     group_header: str | None = None
     """The header that assigns messages to message groups, or None."""
     gate: DeliveryGate | None = None

@@ -93,7 +93,7 @@ TEMPLATES: Final[Mapping[str, str]] = {
         "the cluster refused %(method)s, because this console was replaced by the one on %(host)s; use that console"
     ),
     TextCode.SKIPPED_UNACKED: gettext_noop("held by consumers"),
-    TextCode.SKIPPED_QUEUE_FULL: gettext_noop("rejected by a full queue"),
+    TextCode.SKIPPED_QUEUE_FULL: gettext_noop("rejected by a full or fenced queue"),
     TextCode.SKIPPED_NO_SOURCE: gettext_noop("with no recorded source queue"),
     TextCode.SKIPPED_SOURCE_DELETED: gettext_noop("skipped because the source queue %(name)s was deleted"),
     TextCode.SKIPPED_SOURCE_NOT_PLANNED: gettext_noop("from a queue not included in the plan"),

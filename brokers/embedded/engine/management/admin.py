@@ -303,8 +303,9 @@ class AdminApi(ManagementApi, DefinitionsApi):
         user = None if actor is None or actor.is_tool else self._principal(actor, command.required_login)
         if user is not None:
             await self._check_open(user, vhost)
+        is_forced = user is None and isinstance(command, api.DeleteQueue) and command.force
         reply: m.Method | None = await self._committer.await_result(
-            lambda done: self._broker.topology.administer(vhost, method, done, principal=user)
+            lambda done: self._broker.topology.administer(vhost, method, done, user, is_forced=is_forced)
         )
         return reply
 

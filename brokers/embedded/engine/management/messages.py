@@ -82,7 +82,9 @@ class MessagesApi(ManagementApi):
         except TimeoutError:
             raise outcome_unknown(f"the message was not confirmed within {CONFIRM_TIMEOUT_S:g} s") from None
         if publisher.rejected:
-            raise conflict("a queue is full and rejected the message")
+            raise conflict(
+                "a queue is full or fenced, and rejected the message; other queues may have stored it"
+            )
         return {"routed": True, "queues": [queue.name for queue in queues if queue.type != DELAY_QUEUE]}
 
     async def _publish_as_user(self, command: api.Publish) -> api.Published:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.core.queue.forwarding import Forwarding, StoredCopies
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.node.queues.forwarder import Forwarder, PositionForwarder
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -14,17 +17,29 @@ if TYPE_CHECKING:
 
 
 class ConfirmedPublisher:
-    """Publishes from a coroutine and tracks the confirms by *position*, which must increase with each message."""
+    """Publishes from a coroutine and tracks the confirms by *position*, which must increase with each message.
 
-    def __init__(self, queues: Queues) -> None:
+    With the ``copies`` of an earlier attempt, a message goes only to the queues that lack it.
+    """
+
+    def __init__(self, queues: Queues, copies: StoredCopies | Forwarding | None = None) -> None:
         self.confirmed = 0
         """The number of messages that all their target queues have committed."""
         self.rejected: set[int] = set()
-        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=False)
+        self.confirmed_positions = IntervalSet()
+        forwarder_type = Forwarder if copies is None else partial(PositionForwarder, copies)
+        self._forwarder = forwarder_type(self._on_confirmed, self._on_rejected, frees_space=False)
         self.in_flight = self._forwarder.in_flight
-        """The position of each message that is neither confirmed nor rejected, by ascending tag."""
+        """The messages that are neither confirmed nor rejected, by ascending tag."""
         self.changed = asyncio.Event()
         self._queues = queues
+        self.copies = copies
+
+    def resume(self) -> ConfirmedPublisher:
+        """Return a publisher for another attempt, which knows what this one has stored."""
+        publisher = ConfirmedPublisher(self._queues, self.copies)
+        publisher.confirmed_positions = self.confirmed_positions
+        return publisher
 
     def has_room(self, vhost: str) -> bool:
         """Return whether another message may be published to ``vhost`` now. Only polling detects every change."""
@@ -40,7 +55,10 @@ class ConfirmedPublisher:
         *,
         is_copy: bool = False,
     ) -> None:
-        links = [self._queues.link(queue) for queue in targets]
+        missing = (
+            queue for queue in targets if self.copies is None or not self.copies.has(queue.group, position)
+        )
+        links = [self._queues.link(queue) for queue in missing]
         self._forwarder.forward(position, links, route, header, body, is_copy=is_copy)
 
     def select_receiving(
@@ -54,7 +72,7 @@ class ConfirmedPublisher:
 
     def first_unconfirmed(self, default: int) -> int:
         """Return the lowest position that is in flight or was rejected, or ``default`` if there is none."""
-        oldest = islice(self.in_flight.values(), 1)
+        oldest = [attempt.receipt for attempt in islice(self.in_flight.values(), 1)]
         return min([*oldest, *self.rejected], default=default)
 
     async def wait(self) -> None:
@@ -69,6 +87,8 @@ class ConfirmedPublisher:
 
     def _on_confirmed(self, positions: list[int]) -> None:
         self.confirmed += len(positions)
+        for position in positions:
+            self.confirmed_positions.add(position, position + 1)
         self.changed.set()
 
     def _on_rejected(self, positions: list[int]) -> None:

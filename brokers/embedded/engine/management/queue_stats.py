@@ -378,6 +378,7 @@ class QueueRows(Component):
             **stats.histograms.row_fields(now),
             dead_letter_exchange=settings.dead_letter_exchange,
             dead_letter_key=settings.dead_letter_key,
+            blocked_targets=leader.limits.forwarding.blocked_names,
             max_length=settings.max_length,
             max_bytes=settings.max_bytes,
             group_header=settings.group_header,
@@ -528,7 +529,7 @@ def leaderless_row(
     fault: str | None,
     last: Row | None,
 ) -> Row:
-    """Return the statistics of a queue without a leader, retaining the ``last`` reported message counts.
+    """Return the statistics of a queue without a leader, with the ``last`` reported message counts or None.
 
     ``replicas`` maps node names to roles.
     """
@@ -544,4 +545,5 @@ def leaderless_row(
         oldest_age=None,
         **QueueHistograms().row_fields(0.0),
     )
-    return {**EMPTY_ROW, **(last or {}), **current, "rates": EMPTY_ROW["rates"]}
+    unknown_counts = dict.fromkeys(("messages", "ready", "unacked", "bytes"))
+    return {**EMPTY_ROW, **(last or unknown_counts), **current, "rates": EMPTY_ROW["rates"]}

@@ -208,7 +208,7 @@ class RedriveApi(ManagementApi):
         originals: list[Message],
     ) -> list[int]:
         """Publish the messages, and return the positions of those that all target queues confirmed."""
-        publisher, pacer = ConfirmedPublisher(self._queues), Pacer()
+        publisher, pacer = ConfirmedPublisher(self._queues, batch.leader.limits.forwarding), Pacer()
         published = []
         for message in messages:
             await pacer.pace()

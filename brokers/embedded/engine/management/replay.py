@@ -39,6 +39,7 @@ from brokers.embedded.engine.core.mqtt.messages import EXPIRES_AT_HEADER
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.forwarding import StoredCopies
 from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
@@ -127,7 +128,7 @@ class Destination:
 
 
 class ReplayJob(Component):
-    """A running replay. It stops at the first message that a full queue rejects."""
+    """A running replay. It stops at the first message that a full or fenced queue rejects."""
 
     def __init__(
         self,
@@ -139,8 +140,12 @@ class ReplayJob(Component):
         selection: tuple[int, int, HistoryFilter],
         destination: Destination,
         rate: float,
+        stopped: ReplayJob | None,
     ) -> None:
-        """Create a job. ``selection`` is (first position, end position, filter). ``rate`` is per second, or 0."""
+        """Create a job. ``selection`` is (first position, end position, filter). ``rate`` is per second, or 0.
+
+        A job that resumes a ``stopped`` one omits the copies which that one has stored beyond its cursor.
+        """
         super().__init__(cluster, messaging)
         first, end, criteria = selection
         self.id = job_id
@@ -157,7 +162,11 @@ class ReplayJob(Component):
         """All messages before this position have been published or skipped. Some may be unconfirmed."""
         self._destination = destination
         self._rate = rate
-        self._publisher = ConfirmedPublisher(self._queues)
+        self._publisher: ConfirmedPublisher = (
+            stopped._publisher.resume()
+            if stopped is not None and stopped._source.group == source.group
+            else ConfirmedPublisher(self._queues, StoredCopies())
+        )
         self._is_canceled = False
         self._last_polled_at = self._scheduler.now()
         self._task = asyncio.create_task(self._run())
@@ -173,6 +182,7 @@ class ReplayJob(Component):
     def report(self) -> Replay:
         """Return the job's status, and reset its ``UNPOLLED_TIMEOUT_S`` timer."""
         self._last_polled_at = self._scheduler.now()
+        self._publisher.confirmed_positions.remove(0, self.cursor)
         return Replay(
             id=self.id,
             node=self._local.me.name,
@@ -214,8 +224,8 @@ class ReplayJob(Component):
         else:
             if self._publisher.rejected:
                 self._fail(
-                    f"a queue is full and rejected the messages from position {self.cursor} on; "
-                    "free up space and resume"
+                    f"a queue is full or fenced, and rejected the messages from position {self.cursor} on; "
+                    "resume when it accepts messages again"
                 )
             else:
                 self._end(
@@ -255,8 +265,9 @@ class ReplayJob(Component):
                 await self._wait_until_publishable(started_at, sent)
                 if self._should_stop:
                     return
-                self._publish(message)
-                sent += 1
+                if message.position not in self._publisher.confirmed_positions:
+                    self._publish(message)
+                    sent += 1
                 self._read_position = message.position + 1
             if self._should_stop:
                 return
@@ -379,9 +390,10 @@ class ReplayApi(ManagementApi):
         job_id = command.id
         destination = self._destination(command)
         rate = command.rate
-        running = self._jobs.get(job_id)
-        if running is not None and running.state == "running":
-            return running.report()
+        previous = self._jobs.get(job_id)
+        if previous is not None and previous.state == "running":
+            return previous.report()
+        stopped = previous if previous is not None and previous.state != "done" else None
         first, end = command.first, command.end
         if end > replica.state.next_position:
             raise bad_params(
@@ -390,7 +402,7 @@ class ReplayApi(ManagementApi):
             )
         self._prune_finished_jobs()
         job = self._jobs[job_id] = self._new_job(
-            job_id, info, replica, (first, end, criteria), destination, rate
+            job_id, info, replica, (first, end, criteria), destination, rate, stopped
         )
         return job.report()
 

@@ -32,7 +32,7 @@ class DeleteQueueView(BulkQueueOperationView):
     confirm_label = gettext_lazy("Delete")
     title = gettext_lazy("Delete %s")
     fields_template = "queues/_delete_fields.html"
-    inputs = ("if_unused", "if_empty")
+    inputs = ("if_unused", "if_empty", "force")
     has_live_preview = True
 
     def back_url(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import MagicMock
 
 import pytest
 from hypothesis import given
@@ -109,7 +110,10 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
 
     monkeypatch.setattr(DelayReleaser, "turn", turn)
     state = SimpleNamespace(settled=SimpleNamespace(floor=0))
-    replicas = {group: SimpleNamespace(group=group, leader=object(), state=state) for group in range(1, 51)}
+    replicas = {
+        group: SimpleNamespace(group=group, name="", vhost="/", leader=MagicMock(), state=state, clock=int)
+        for group in range(1, 51)
+    }
     queues: Any = SimpleNamespace(replicas=replicas, fences=Fences(1, lambda group, error: None))
     queues.memory = MemoryBudget(1 << 30)
     metadata: Any = SimpleNamespace(state=SimpleNamespace(by_group=replicas))
@@ -125,18 +129,19 @@ def test_busy_delayed_exchanges_share_the_time_slice_round_robin(monkeypatch: py
 
 
 def test_discard_skips_messages_that_are_being_released() -> None:
-    leader = SimpleNamespace(
+    leader: Any = SimpleNamespace(
         dispatcher=SimpleNamespace(settling=IntervalSet(), settle=lambda _, given: given),
-        limits=SimpleNamespace(pending_removals=[]),
+        limits=SimpleNamespace(pending_removals=[], forwarding=MagicMock()),
     )
-    replica: Any = SimpleNamespace(leader=leader, state=SimpleNamespace(settled=IntervalSet()))
+    replica: Any = SimpleNamespace(leader=leader, state=SimpleNamespace(settled=IntervalSet()), clock=int)
     releaser = DelayReleaser(
         replica,
-        cast(Any, None),
+        leader,
+        MagicMock(),
         cast(Any, None),
         cast(Any, SimpleNamespace(schedule_leader=lambda _: None)),
         OverBudgetBackoff(),
     )
-    releaser._in_flight.add(2)
+    releaser._forwarder.sending.add(2)
     assert releaser.discard([1, 2, 3]) == [1, 3]
     assert leader.limits.pending_removals == [(SettleOutcome.PURGE, [(1, 2), (3, 4)])]

@@ -352,7 +352,7 @@ def test_postponed_dead_letter_is_retried() -> None:
     queue.publish(b"a")
     consume_and_reject(queue, 0)
     queue.take_dead_letters()
-    queue.leader.limits.defer_dead_letters([0], 1000)
+    queue.leader.limits.defer_dead_letter(0, 1000)
     queue.run_until_idle()
     assert queue.take_dead_letters() == []
     queue.wait(1000)

@@ -207,6 +207,8 @@ class Waiting(TypedDict):
     end: int
     next: float | None
     last: float | None
+    blocked_targets: tuple[str, ...]
+    """The full or fenced queues for which due messages are waiting."""
 
 
 @declare("waiting", "read", "queue leader")

@@ -68,11 +68,12 @@ class DeclareQueue(VhostCommand[Declared]):
 
 @declare("delete_queue", "write", event=Event("deleted", "queue"))
 class DeleteQueue(VhostCommand[Removed]):
-    """Delete a queue with its messages."""
+    """Delete a queue with its messages. One that is fenced or has no leader is deleted only with ``force``."""
 
     name: str
     if_unused: bool = False
     if_empty: bool = False
+    force: bool = False
 
 
 @declare("purge_queue", "write", event=Event("purged", "queue", is_metadata=False))

@@ -12,6 +12,7 @@ from decimal import Decimal
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS
+from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import short_string
 from brokers.embedded.engine.core.messages.table_values import Arguments, type_name
 
@@ -79,13 +80,23 @@ def _string(value: object) -> str | None:
 
 
 def _short_string(value: object) -> str | None:
-    """Validate an exchange name or routing key, which must fit in an AMQP short string."""
+    """Validate a name or routing key, which must fit in an AMQP short string."""
     if not isinstance(value, str):
         return _string(value)
     try:
         short_string(value)
     except ValueError as error:
         return str(error)
+    return None
+
+
+def _exchange_name(value: object) -> str | None:
+    if (problem := _short_string(value)) is not None:
+        return problem
+    try:
+        join_route(str(value), "")
+    except ValueError:
+        return "the name of an exchange must be valid UTF-8"
     return None
 
 
@@ -207,7 +218,7 @@ QUEUE_ARGUMENTS: Mapping[str, Validator] = {
     QUEUE_TYPE: _queue_type,
     "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _positive),
     "x-message-ttl": _at_most(MAX_TTL_MS, "value_too_large"),
-    DEAD_LETTER_EXCHANGE: _short_string,
+    DEAD_LETTER_EXCHANGE: _exchange_name,
     DEAD_LETTER_KEY: _short_string,
     "x-dead-letter-strategy": _one_of(("at-most-once", "at-least-once"), "invalid_dlx_strategy"),
     "x-max-length": _non_negative,

@@ -25,6 +25,8 @@ GATE: Final = 12
 REPLICATED, GAP, BASE, PROMOTE = range(13, 17)
 """See ``standby_entries``."""
 EXPIRE_KEYS: Final = 17
+COPIES: Final = 18
+"""See ``forwarding``."""
 PUBLISH_KINDS: Final = (PUBLISH, KEYED)
 """The entry kinds that publish messages."""
 BULK_KINDS: Final = (*PUBLISH_KINDS, MOVE, JOURNAL)
@@ -39,6 +41,7 @@ _RETURN_HEADER: Final = Struct(">BiQI")
 _RETRY_DELAY: Final = Struct(">QQ")
 _DEAD_HEADER: Final = Struct(">BBQI")
 _RETRY_HEADER: Final = Struct(">BQI")
+_COPIES_HEADER: Final = Struct(">BQI")
 _WATERMARK_ENTRY: Final = Struct(">BQ")
 _EXPIRE_KEYS_ENTRY: Final = Struct(">BQQ")
 _MESSAGE_HEADER: Final = Struct(">HI")
@@ -425,6 +428,16 @@ def encode_expire_keys(scope: int, stamp: int) -> bytes:
 def decode_expire_keys(payload: bytes) -> tuple[int, int]:
     _, scope, stamp = _EXPIRE_KEYS_ENTRY.unpack_from(payload)
     return scope, stamp
+
+
+def encode_copies(group: int, runs: Sequence[Run]) -> bytes:
+    """Encode an entry that records that the queue ``group`` has stored copies of messages."""
+    return _COPIES_HEADER.pack(COPIES, group, len(runs)) + encode_runs(runs)
+
+
+def decode_copies(payload: bytes) -> tuple[int, list[Run]]:
+    _, group, count = _COPIES_HEADER.unpack_from(payload)
+    return group, decode_runs(payload, _COPIES_HEADER.size, count)
 
 
 def encode_close(reason: str) -> bytes:

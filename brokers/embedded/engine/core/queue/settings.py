@@ -142,6 +142,10 @@ class QueueSettings:
         return self.is_bounded and self.overflow is not Overflow.DROP_HEAD
 
     @property
+    def dead_letters_rejected_publishes(self) -> bool:
+        return self.overflow is Overflow.REJECT_PUBLISH_DLX and self.dead_letter_exchange is not None
+
+    @property
     def is_independent_of_acks(self) -> bool:
         """True if a delayed ack does not change which messages the queue accepts or dispatches."""
         return not (

@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.messages.table_values import Arguments, to_com
 from brokers.embedded.engine.core.queue import entries, standby_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
 from brokers.embedded.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.forwarding import CopiesStored, StoredCopies
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, decode_gate
 from brokers.embedded.engine.core.queue.group_index import GroupIndex
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
@@ -160,6 +161,7 @@ class QueueState:
         counts: How often each message was requeued.
         dying: Undeliverable messages that are retained until their dead letters are confirmed.
         retries: Messages that were rejected under a retry policy, or requeued with a delay.
+        copies: The queues that have already stored a message which is still being forwarded to others.
     """
 
     def __init__(self) -> None:
@@ -187,6 +189,7 @@ class QueueState:
         self.counts: dict[int, int] = {}
         self.dying: dict[int, Death] = {}
         self.retries: dict[int, Retry] = {}
+        self.copies = StoredCopies()
         self.accepted_counts: dict[int, dict[int, int]] = {}
         """The number of accepted messages in each partly rejected batch, by sender ID and batch number."""
         self.published = 0
@@ -236,7 +239,8 @@ class QueueState:
         """Return a lower bound for the memory of the indexes, keys and tables of failed messages."""
         failed_count = len(self.counts) + len(self.dying) + len(self.retries)
         index_bytes = RUN_BYTES * len(self.index) + GAP_BYTES * max(0, self.settled.count_runs() - 1)
-        return index_bytes + FAILED_MESSAGE_BYTES * failed_count + self.keys.memory_bytes()
+        table_bytes = FAILED_MESSAGE_BYTES * failed_count + self.copies.memory_bytes()
+        return index_bytes + table_bytes + self.keys.memory_bytes()
 
     def estimate_stored_bytes(self) -> int:
         """Return the size of the unsettled messages, including their properties.
@@ -323,6 +327,12 @@ class QueueState:
         if kind == entries.EXPIRE_KEYS:
             self.keys.expire(*entries.decode_expire_keys(payload))
             return self.watermark
+        if kind == entries.COPIES:
+            group, runs = entries.decode_copies(payload)
+            for run in runs:
+                for first, end in self.settled.gaps(*run):
+                    self.copies.add(group, first, end)
+            return CopiesStored(group, runs)
         if kind == entries.LOST:
             raise entries.EntryLost(index)
         self._apply_standby_entry(index, payload)
@@ -343,6 +353,7 @@ class QueueState:
             epoch, is_forced, is_rolled_back = standby_entries.decode_promote(payload)
             is_copy, self.source, self.deferred = self.source is not None, None, []
             self._start_term()
+            self.copies = StoredCopies()  # The targets may have been replaced while this site was a standby.
             if is_forced:  # The former primary may have delivered any of the messages.
                 self.redelivered_below = self.next_position
             if is_rolled_back:
@@ -472,6 +483,8 @@ class QueueState:
                 _remove_range(self.counts, first, end)
             if self.retries:
                 _remove_range(self.retries, first, end)
+            if self.copies.by_group:
+                self.copies.remove(first, end)
             if self.dying:
                 died += _remove_range(self.dying, first, end)
             self.keys.release(first, end)
@@ -526,6 +539,8 @@ class QueueState:
     def _mark_dying(self, positions: list[int], death: Death) -> None:
         for position in positions:
             self.dying[position] = death
+            if self.copies.by_group:  # They are copies of a redrive, not of this dead letter.
+                self.copies.remove(position, position + 1)
             self.keys.release(position, position + 1)
 
     def _postpone(self, runs: list[Run], due: int) -> RetryScheduled:
@@ -612,6 +627,8 @@ class QueueState:
         }
         if self.priorities is not None and self.priorities.is_two_tier:
             head["two_tier"] = True
+        if self.copies.by_group:
+            head["copies"] = self.copies.to_list()
         if self.gate != OPEN_GATE:
             head["gate"] = self.gate._asdict()
         # This blocks the event loop and the tables can be large, so pack whole columns at once.
@@ -673,6 +690,9 @@ class QueueState:
             head["floor"], zip(settled_bounds[0::2], settled_bounds[1::2], strict=True)
         )
         state.index = PositionIndex(index_ints)
+        for group, runs in head.get("copies", ()):
+            for first, end in runs:
+                state.copies.add(group, first, end)
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
         if "source" in head:  # Older archives lack these keys.
@@ -714,6 +734,7 @@ Applied = (
     | Rewritten
     | Closed
     | GateRecord
+    | CopiesStored
     | int
 )
 """The result of applying an entry."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
@@ -21,6 +22,7 @@ from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.deduplication import NEVER_EXPIRES
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.forwarding import CopiesStored, Forwarding
 from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
 from brokers.embedded.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
 from brokers.embedded.engine.core.queue.recipients import Recipients, read_recipient
@@ -100,6 +102,9 @@ class ExpiryAndLimits:
         """Set by a purge, which also removes the unexpired deduplication keys if they use too much memory."""
         self.revoked: list[ConsumerState] = []
         """The consumers of ended sessions, which the leader must notify."""
+        self.forwarding = Forwarding(state.copies)
+        self.retry_forwarding_at = NEVER
+        """When a dead letter must be retried for one of the targets in ``forwarding.blocked``."""
         self._evict_at = self._limit_at = NEVER
         self._eviction_count = 0
         self._state = state
@@ -118,8 +123,8 @@ class ExpiryAndLimits:
         """Heap of ``(due time, position ranges)`` for messages that wait to be retried."""
         self._pending_dead_letters: deque[int] = deque(sorted(state.dying))
         self._forwarder_full_until = 0
-        self._deferred_dead_letters: list[tuple[int, list[int]]] = []
-        """Heap of ``(due time, positions)`` for dead letters whose publication will be retried."""
+        self._deferred_dead_letters: list[tuple[int, int]] = []
+        """Heap of ``(due time, position)`` for dead letters whose publication will be retried."""
         self._dead_letters_paused_until = 0
         self._rejected_batches: deque[tuple[EntryMessages, int]] = deque()
         """``(batch, index of the first rejected message)`` for rejected publishes that must be dead-lettered."""
@@ -283,8 +288,8 @@ class ExpiryAndLimits:
             self._to_dead_letter.setdefault(outcome, []).extend(ranges)
 
     def take_entries(self, stamp: int) -> list[bytes]:
-        """Return the pending dead-letter and retry entries."""
-        payloads = []
+        """Return the pending entries for stored copies, dead letters and retries."""
+        payloads = self.forwarding.take_entries() if self.forwarding.unproposed.by_group else []
         if self._to_dead_letter or self._to_retry:
             for outcome, ranges in self._to_dead_letter.items():
                 payloads.append(entries.encode_dead(outcome, stamp, ranges))
@@ -301,7 +306,7 @@ class ExpiryAndLimits:
         """Start the dead-lettering, requeuing or retries that the committed entry at ``index`` calls for."""
         self._unapplied_publishes.pop(index, None)
         if isinstance(result, Enqueued):
-            if result.rejected and self._dead_letters_rejected_publishes:
+            if result.rejected and self.settings.dead_letters_rejected_publishes:
                 self._rejected_batches.append((self._read(index), result.size))
         elif isinstance(result, DeadLettersPending):
             self._dispatcher.on_committed(result.runs)
@@ -319,11 +324,8 @@ class ExpiryAndLimits:
                     heappush(self._scheduled_retries, (due, to_runs(positions)))
         elif isinstance(result, RetryScheduled):
             heappush(self._scheduled_retries, (result.due, result.runs))
-
-    @property
-    def _dead_letters_rejected_publishes(self) -> bool:
-        settings = self.settings
-        return settings.overflow is Overflow.REJECT_PUBLISH_DLX and settings.dead_letter_exchange is not None
+        elif isinstance(result, CopiesStored):
+            self.forwarding.applied(result)
 
     # -- time -----------------------------------------------------------------------------------------
 
@@ -333,7 +335,7 @@ class ExpiryAndLimits:
         while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
             self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
         while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
-            self._pending_dead_letters.extend(heappop(self._deferred_dead_letters)[1])
+            self._pending_dead_letters.append(heappop(self._deferred_dead_letters)[1])
         expiring = self.settings.expires_messages and (
             self.settings.ttl is not None or self._state.flags & EXPIRATION
         )
@@ -352,6 +354,8 @@ class ExpiryAndLimits:
             self.due = min(self.due, self._deferred_dead_letters[0][0])
         if self._now < (resume_at := max(self._dead_letters_paused_until, self._forwarder_full_until)):
             self.due = min(self.due, resume_at)
+        elif self._now < self.retry_forwarding_at:
+            self.due = min(self.due, self.retry_forwarding_at)
         if dispatcher.check_expiry is not None and self._has_dead_letter_capacity:
             if done:
                 self._first_unoffered = NEVER
@@ -361,6 +365,8 @@ class ExpiryAndLimits:
                     self.due = min(self.due, self._expiry(head))
         if done:
             self._first_unoffered = self._state.next_position
+        if self.forwarding.blocked and self._state.dying and self.settings.dead_letter_exchange is None:
+            self._pending_dead_letters.extend(self.forwarding.take_waiting())
         if self._pending_dead_letters and self.settings.dead_letter_exchange is None:
             self._remove_dead_lettered(self._pending_dead_letters)
             self._pending_dead_letters.clear()
@@ -526,7 +532,7 @@ class ExpiryAndLimits:
     def take_dead_letters(self) -> Iterator[PendingDeadLetter]:
         """Yield the messages to dead-letter now.
 
-        Report the outcome with ``on_dead_lettered`` or ``defer_dead_letters``. Headers can be large, so
+        Report the outcome with ``on_dead_lettered`` or ``defer_dead_letter``. Headers can be large, so
         messages are read lazily and the caller may stop when its time is used up.
         """
         while self._rejected_batches:
@@ -534,46 +540,54 @@ class ExpiryAndLimits:
             if first + 1 < messages.count:
                 self._rejected_batches.appendleft((messages, first + 1))
             yield PendingDeadLetter(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
-        cached_index, entry_messages = -1, None
-        while self._can_send_dead_letters:
-            position = self._pending_dead_letters.popleft()
-            death = self._state.dying.get(position)
-            if death is None:
-                continue
-            # Messages that die together usually share a log entry, so read each entry only once.
-            entry, base, _ = self._state.locate(position)
-            if entry_messages is None or entry != cached_index:
-                cached_index, entry_messages = entry, self._read(entry)
-            route, header, body = entry_messages.message(position - base)
-            if position in self.unready.unmeasured:
-                self.unready.record(position, [len(body)])
-            yield PendingDeadLetter(position, *death, route, header, body)
+        # Messages that die together usually share a log entry, so read each entry only once.
+        read = lru_cache(maxsize=1)(self._read)
+        while self._has_unsent_dead_letters and self.can_send_dead_letters:
+            message = self.read_dead_letter(self._pending_dead_letters.popleft(), read)
+            if message is not None:
+                yield message
+
+    def read_dead_letter(
+        self, position: int, read: Callable[[int], EntryMessages] | None = None
+    ) -> PendingDeadLetter | None:
+        """Return the message at ``position``, or None unless it waits to be dead-lettered."""
+        death = self._state.dying.get(position)
+        if death is None:
+            return None
+        entry, base, _ = self._state.locate(position)
+        route, header, body = (read or self._read)(entry).message(position - base)
+        if position in self.unready.unmeasured:
+            self.unready.record(position, [len(body)])
+        return PendingDeadLetter(position, death.outcome, death.stamp, route, header, body)
 
     @property
     def has_dead_letters(self) -> bool:
-        """True if ``take_dead_letters`` would yield a message."""
-        return bool(self._rejected_batches or (self._pending_dead_letters and self._can_send_dead_letters))
+        """True if ``take_dead_letters`` would yield a message, or a retry for a blocked target is due."""
+        is_due = self._has_unsent_dead_letters or self._now >= self.retry_forwarding_at
+        return bool(self._rejected_batches) or (is_due and self.can_send_dead_letters)
 
     @property
-    def _can_send_dead_letters(self) -> bool:
-        return (
-            bool(self._pending_dead_letters)
-            and self.settings.dead_letter_exchange is not None
-            and self._now >= max(self._dead_letters_paused_until, self._forwarder_full_until)
-        )
+    def _has_unsent_dead_letters(self) -> bool:
+        return bool(self._pending_dead_letters) and not self.forwarding.is_full
+
+    @property
+    def can_send_dead_letters(self) -> bool:
+        resume_at = max(self._dead_letters_paused_until, self._forwarder_full_until)
+        return self.settings.dead_letter_exchange is not None and self._now >= resume_at
 
     def wait_for_forwarder(self, delay_ms: int, unsent_position: int | None = None) -> None:
         """Pause stored dead letters for ``delay_ms``, or until one is answered. ``unsent_position`` goes first."""
         self._forwarder_full_until = self._now + delay_ms
         self.due = min(self.due, self._forwarder_full_until)
-        if unsent_position is not None:
+        if unsent_position is not None and not self.forwarding.is_waiting(unsent_position):
             self._pending_dead_letters.appendleft(unsent_position)
 
     def on_dead_lettered(self, positions: Iterable[int]) -> None:
         """Remove messages whose dead letters were confirmed or are unroutable."""
         completed = list(positions)
         self._forwarder_full_until = 0
-        self._record_event(MessageEvent.DEAD_LETTERED, None, to_runs(completed))
+        if completed:
+            self._record_event(MessageEvent.DEAD_LETTERED, None, to_runs(completed))
         self._remove_dead_lettered(completed)
 
     def _remove_dead_lettered(self, positions: Iterable[int]) -> None:
@@ -582,11 +596,17 @@ class ExpiryAndLimits:
             if death is not None:
                 self.pending_removals.append((death.outcome, [(position, position + 1)]))
 
-    def defer_dead_letters(self, positions: list[int], delay_ms: int) -> None:
-        """Retry the dead letters at ``positions`` after ``delay_ms``."""
-        self._forwarder_full_until = 0
-        if positions:
-            heappush(self._deferred_dead_letters, (self._now + delay_ms, positions))
+    def defer_dead_letter(self, position: int, delay_ms: int) -> None:
+        """Retry a dead letter after ``delay_ms``, unless the retry for a blocked target will include it."""
+        if not self.forwarding.is_waiting(position):
+            heappush(self._deferred_dead_letters, (self._now + delay_ms, position))
+            self.due = min(self.due, self._now + delay_ms)
+
+    def retry_forwarding(self, at: int) -> None:
+        """Set ``retry_forwarding_at``, which the forwarder does after each attempt and each answer."""
+        self.retry_forwarding_at = at
+        if at > self._now:
+            self.due = min(self.due, at)
 
     def pause_dead_letters(self, schedule: Callable[[int], int]) -> None:
         """Send no dead letters of stored messages until the time ``schedule(now)``, in milliseconds."""

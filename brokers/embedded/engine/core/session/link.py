@@ -13,6 +13,7 @@ from typing import Any
 
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.histograms import Measurements
+from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, QueueSettings
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
 from brokers.embedded.engine.core.session.link_publishes import LinkPublishes, VhostBacklog
@@ -59,6 +60,7 @@ class QueueLink:
         self.name = name
         self.leader: int | None = None
         self.term = 0
+        self.settings = DEFAULT_SETTINGS
         self.is_congested = False
         """True if publishers to this queue must be throttled. Set by ``node.listeners.backpressure``."""
         self.crashed = False
@@ -82,6 +84,10 @@ class QueueLink:
         self.settle = self.settlements.settle
         self.commit_settlements = self.settlements.commit
         self.limit = self.consumers.limit
+
+    def configure(self, settings: QueueSettings) -> None:
+        self.settings = settings
+        self.settlements.configure(settings)
 
     @property
     def in_use(self) -> bool:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
-from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.session.link import QueueLink
 
 NO_LEADER_TIMEOUT_S = 15.0
@@ -52,12 +52,23 @@ CLUSTER = Dependency("the cluster", errors.internal_error, lambda: False)
 
 
 def queue_dependency(info: QueueInfo, link: QueueLink | None = None) -> Dependency:
+    """Return the dependency on a queue's leader. It fails with 541, as RabbitMQ's quorum queues do.
+
+    It must not fail with 404: clients take that for a missing queue, and some then delete and declare it.
+    """
     name = f"queue '{info.name}' in vhost '{info.vhost}'"
-    return Dependency(name, errors.not_found, lambda: link is not None and link.leader is not None)
+    return Dependency(name, errors.internal_error, lambda: link is not None and link.leader is not None)
 
 
-def crashed_error(info: QueueInfo) -> AmqpError:
-    return errors.not_found(f"queue '{info.name}' in vhost '{info.vhost}' has crashed and failed to restart")
+def fenced_error(info: QueueInfo, *, is_deletion: bool = False) -> AmqpError:
+    """Return the error for a request that needs the leader of a queue whose replicas are all fenced."""
+    kind = "exchange" if info.type == DELAY_QUEUE else "queue"
+    state = f"{errors.resource(kind, info.name, info.vhost)} is fenced after a fault"
+    if is_deletion:
+        return errors.precondition_failed(
+            f"{state} and may hold messages; an operator can force the deletion"
+        )
+    return errors.internal_error(f"{state}; it keeps its messages until an operator has repaired it")
 
 
 Withdraw = Callable[[], float | None]
@@ -81,6 +92,7 @@ class Request:
         "deadline",
         "dependency",
         "failure",
+        "fall_back",
         "is_nowait",
         "last_sent_at",
         "on_end",
@@ -103,6 +115,8 @@ class Request:
         self.started_at = now
         self.deadline = inf
         self.dependency: Dependency | None = None
+        self.fall_back: Callable[[float], None] | None = None
+        """Called regularly with the seconds waited. It may complete the current step without its dependency."""
         self.last_sent_at: float | None = None
         """When a step that can change state last left this node."""
         self.failure: AmqpError | None = None
@@ -110,7 +124,7 @@ class Request:
 
     def wait_for(self, dependency: Dependency, withdraw: Withdraw = _nothing_to_withdraw) -> None:
         """Record what the request waits for next, and the callback that stops that step from being resent."""
-        self.dependency, self._withdraw = dependency, withdraw
+        self.dependency, self._withdraw, self.fall_back = dependency, withdraw, None
 
     def step(self, callback: Callable[..., None]) -> Callable[..., None]:
         """Wrap ``callback`` to run only while the request is pending. An exception in it fails the request."""
@@ -160,7 +174,7 @@ class Request:
         self._end()
 
     def _end(self) -> None:
-        self._done, self._withdraw = None, _nothing_to_withdraw
+        self._done, self._withdraw, self.fall_back = None, _nothing_to_withdraw, None
         self._requests.remove(self)
         on_end, self.on_end = self.on_end, None
         if on_end is not None:
@@ -233,6 +247,8 @@ class Requests:
         if now >= request.deadline:
             request.cancel()
             return
+        if request.fall_back is not None:
+            request.step(request.fall_back)(now - request.started_at)
         if request.failure is None and request.dependency is not None:
             reason = _timeout_reason(request.dependency, now - request.started_at, is_isolated=is_isolated)
             if reason:

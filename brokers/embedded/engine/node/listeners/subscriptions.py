@@ -33,7 +33,7 @@ from brokers.embedded.engine.node.listeners.requests import (
     Dependency,
     Request,
     Requests,
-    crashed_error,
+    fenced_error,
     queue_dependency,
 )
 from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 _HolderFactory = Callable[[], ClientConsumer]
-_ANY_QUEUE = Dependency("the queue", errors.not_found, lambda: False)
+_ANY_QUEUE = Dependency("the queue", errors.internal_error, lambda: False)
 
 
 class Subscriptions:
@@ -96,7 +96,7 @@ class Subscriptions:
 
         def on_attached(in_use: bool | None) -> None:
             if in_use is None:
-                done(crashed_error(info) if link.crashed else errors.no_queue(info.name, info.vhost))
+                done(fenced_error(info) if link.crashed else errors.no_queue(info.name, info.vhost))
             elif in_use:
                 done(errors.exclusive_use(info.name, info.vhost))
             else:
@@ -137,7 +137,7 @@ class Subscriptions:
 
         def on_result(delivery: Delivery | None, ready: int) -> None:
             if link.crashed:
-                done(crashed_error(info))
+                done(fenced_error(info))
                 return
             if delivery is not None and not method.no_ack:
                 link.consumers.hold(holder)
@@ -207,11 +207,11 @@ class Subscriptions:
     def _available_link(self, info: QueueInfo) -> QueueLink:
         """Return this node's session with a queue's leader.
 
-        Raise ``AmqpError`` 404 if no replica can serve the queue.
+        Raise ``AmqpError`` 541 if no replica can serve the queue.
         """
         link = self._queues.link(info)
         if link.crashed:
-            raise crashed_error(info)
+            raise fenced_error(info)
         return link
 
     def _next_consumer_id(self) -> int:

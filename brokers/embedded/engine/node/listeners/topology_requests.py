@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +27,7 @@ from brokers.embedded.engine.core.metadata.handlers import decide
 from brokers.embedded.engine.core.metadata.handlers.decision import Commit, Context, Decision, QueueRequest
 from brokers.embedded.engine.core.metadata.handlers.names import resolve_queue_name
 from brokers.embedded.engine.core.metadata.state_machine import Result
-from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService, PendingCommand
@@ -38,7 +40,7 @@ from brokers.embedded.engine.node.listeners.requests import (
     PendingCleanups,
     Request,
     Requests,
-    crashed_error,
+    fenced_error,
     queue_dependency,
 )
 from brokers.environment import env
@@ -54,6 +56,10 @@ CLIENT_DELETE_GRACE_S = 1.0
 
 That node commits the deletion anyway to answer its client, and it knows the user for the event.
 """
+COUNT_TIMEOUT_S = 3.0
+"""How long a declaration or binding waits for an election before it is answered from the metadata."""
+
+_log = logging.getLogger(__name__)
 
 
 class TopologyRequests:
@@ -114,13 +120,22 @@ class TopologyRequests:
         self._decide(request, context, method)
 
     def administer(
-        self, vhost: str, method: m.Method, done: ReplyCallback, principal: Principal | None = None
+        self,
+        vhost: str,
+        method: m.Method,
+        done: ReplyCallback,
+        principal: Principal | None = None,
+        *,
+        is_forced: bool = False,
     ) -> Request:
-        """Execute an AMQP method with the permissions of the user ``principal``, or of an operator if None."""
+        """Execute an AMQP method with the permissions of the user ``principal``, or of an operator if None.
+
+        For ``is_forced``, see ``Context``.
+        """
         request = self._requests.start(done)
         request.user = user_name(principal or "")
         self._counters.declared += isinstance(method, m.QueueDeclare) and not method.passive
-        self._decide(request, self._new_context(vhost, principal), method)
+        self._decide(request, replace(self._new_context(vhost, principal), is_forced=is_forced), method)
         return request
 
     def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> Request:
@@ -262,7 +277,7 @@ class TopologyRequests:
         if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
             return decision
         info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
-        return QueueRequest(info, "count", lambda messages, consumers: decision)
+        return QueueRequest(info, "count", lambda messages, consumers: decision, required=False)
 
     def _log_applied_condition(self) -> Callable[[], bool]:
         """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
@@ -317,22 +332,55 @@ class TopologyRequests:
     def _query_leader(self, request: Request, query: QueueRequest, retry: Callable[[], None]) -> None:
         info = query.info
         link = self._queues.link(info)
-        if link.leader is None and not query.required:
-            self._execute(request, query.then(0, 0), retry)
-            return
+        replica = self._queues.replicas.get(info.group)
+
+        def is_optional() -> bool:
+            # A queue that is being deleted must not be reported as declared.
+            return not query.required and (
+                query.action == "close" or replica is None or not replica.state.closed
+            )
+
+        def proceed_without_leader() -> None:
+            # The count is only an estimate, but an unavailable queue must not look empty.
+            messages = max(int(query.action == "count"), 0 if replica is None else replica.state.messages)
+            self._execute(request, query.then(messages, 0), retry)
+
+        def fall_back(waited_s: float) -> None:
+            has_majority = 2 * len(set(info.members) & set(self._live_nodes())) > len(info.members)
+            is_overdue = not has_majority or (link.leader is None and waited_s >= COUNT_TIMEOUT_S)
+            if is_overdue and is_optional() and self._lease.is_valid():
+                request.withdraw()
+                proceed_without_leader()
 
         def answer(messages: int | None, consumers: int) -> None:
-            if link.crashed:
-                request.finish(crashed_error(info))
+            if link.crashed and is_optional():
+                proceed_without_leader()
+            elif link.crashed:
+                request.finish(
+                    fenced_error(info, is_deletion=query.action == "close" or info.type == DELAY_QUEUE)
+                )
             elif messages is None:
                 retry()
             else:
                 if query.action != "count":
                     request.mark_state_changed()
+                if query.action == "purge" and messages:
+                    _log.info(
+                        "%s purged %d messages from queue '%s' in vhost '%s'",
+                        *(
+                            f"user '{request.user}'" if request.user else "an operator",
+                            messages,
+                            info.name,
+                            info.vhost,
+                        ),
+                    )
                 self._execute(request, query.then(messages, consumers), retry)
 
         if link.crashed:
             answer(0, 0)
+            return
+        if link.leader is None and query.action == "close" and is_optional():
+            proceed_without_leader()
             return
         if query.action == "close":
             number = link.requests.close(query.if_unused, query.if_empty, request.step(answer))
@@ -342,6 +390,7 @@ class TopologyRequests:
             queue_dependency(info, link),
             lambda: self._running_time() if link.requests.withdraw(number) else None,
         )
+        request.fall_back = fall_back
 
 
 def _new_name(prefix: str) -> str:

@@ -1,14 +1,14 @@
 """Publishes the dead letters of the queues that this node leads to their dead-letter exchanges.
 
 Dead letters are published like the messages of a client. The source queue removes a message only when all target
-queues have committed its dead letter, so a failover can duplicate dead letters but cannot lose them. A dead
+queues have committed its dead letter, so a failover can duplicate those in flight but cannot lose them. A dead
 letter that exceeds the limit on routing work stays in its queue and is retried.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
@@ -30,11 +30,12 @@ from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
-from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.node.queues.forwarder import Forwarder, RetryingForwarder
 from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 
 RETRY_DELAY_MS = 1_000
-"""Delay before a rejected or unroutable dead letter is retried, if the queue's strategy requires a retry."""
+MAX_UNROUTABLE_DELAY_MS = 10_000
+"""An unroutable dead letter that its queue's strategy retains is retried after half its age, up to this delay."""
 ROOM_POLL_INTERVAL_MS = 50
 
 _log = logging.getLogger(__name__)
@@ -50,7 +51,9 @@ class DeadLettering:
         mark: Callable[[QueueLeader], None],
         guard: Callable[[int], QueueFaultGuard],
         taps: ExchangeTaps,
+        clock: Callable[[], int],
     ) -> None:
+        self._clock = clock
         self._metadata = metadata
         self._taps = taps
         self._link = link
@@ -67,14 +70,26 @@ class DeadLettering:
             return
         publisher = self._publishers.get(leader.group)
         if publisher is None or publisher.leader is not leader:
-            publisher = self._publishers[leader.group] = DeadLetterPublisher(leader, self._mark, self._guard)
-        deadline = monotonic() + STEP_S
-        publisher.wait_for_room(backlog)
-        for message in leader.limits.take_dead_letters():
-            self._publish(publisher, info, leader.limits.settings, message)
-            publisher.wait_for_room(backlog)
+            publisher = DeadLetterPublisher(info, leader, self._mark, self._guard, self._clock)
+            self._publishers[leader.group] = publisher
+        limits, forwarder, deadline = leader.limits, publisher.forwarder, monotonic() + STEP_S
+        forwarder.retries_when_full = limits.settings.keeps_unroutable
+
+        def can_send() -> bool:
+            if not forwarder.has_room(backlog):
+                limits.wait_for_forwarder(ROOM_POLL_INTERVAL_MS)
+            return limits.can_send_dead_letters and monotonic() < deadline
+
+        for position in forwarder.take_retries(can_send):
+            if (retry := limits.read_dead_letter(position)) is not None:
+                self._publish(publisher, info, limits.settings, retry, is_retry=True)
+        can_send()
+        for message in limits.take_dead_letters():
+            self._publish(publisher, info, limits.settings, message, is_retry=False)
+            can_send()
             if monotonic() >= deadline:
                 break
+        limits.retry_forwarding(forwarder.next_retry_at())
 
     def forget(self, group: int) -> None:
         """Drop the state of a deleted queue."""
@@ -86,6 +101,8 @@ class DeadLettering:
         info: QueueInfo,
         settings: QueueSettings,
         message: PendingDeadLetter,
+        *,
+        is_retry: bool,
     ) -> None:
         dead_letter = build_dead_letter(
             message.route,
@@ -99,7 +116,7 @@ class DeadLettering:
         try:
             queues = self._find_queues(info.vhost, settings.dead_letter_exchange or "", dead_letter)
         except WorkLimitExceeded as error:
-            self._retain(publisher, info, message, error)
+            self._retain(publisher, message, error)
             return
         # The internal queue of a delayed exchange has the exchange's name, which a real queue may share.
         targets = [
@@ -107,30 +124,32 @@ class DeadLettering:
             for queue in queues
             if queue.type == DELAY_QUEUE or not is_cycle(queue.name, dead_letter.deaths)
         ]
-        links = [self._link(queue) for queue in targets]
+        position, links = message.position, [self._link(queue) for queue in targets]
+        if position is not None:
+            links = publisher.forwarder.omit_stored(position, links)
         if publisher.forwarder.must_wait(links):
             # A publish that the queue has rejected is not stored, and its publisher has received a nack.
-            publisher.leader.limits.wait_for_forwarder(RETRY_DELAY_MS, message.position)
+            publisher.leader.limits.wait_for_forwarder(RETRY_DELAY_MS, position)
             return
-        if info.vhost in self._taps.by_vhost and (vhost := self._metadata.state.vhosts.get(info.vhost)):
+        is_observed = info.vhost in self._taps.by_vhost and not is_retry
+        if is_observed and (vhost := self._metadata.state.vhosts.get(info.vhost)):
             self._taps.observe(
                 vhost, dead_letter.route, dead_letter.header, message.body, dead_letter.keys[1:]
             )
         if len(targets) < len(queues):
             self._report_cycle(info, dead_letter)
-        publisher.retries_rejected = settings.keeps_unroutable
-        if not queues:
-            publisher.on_rejected([message.position])
-            return
-        publisher.links.update(links)
-        publisher.forwarder.forward(
-            message.position, links, dead_letter.route, dead_letter.header, message.body
-        )
+        if position is None:
+            publisher.unstored.forward(None, links, dead_letter.route, dead_letter.header, message.body)
+        elif queues or not settings.keeps_unroutable:
+            publisher.forwarder.send(position, links, dead_letter.route, dead_letter.header, message.body)
+        else:
+            publisher.report_once("no queue is bound to its dead-letter exchange with the routing key")
+            delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)
+            publisher.leader.limits.defer_dead_letter(position, delay)
 
     def _retain(
         self,
         publisher: DeadLetterPublisher,
-        info: QueueInfo,
         message: PendingDeadLetter,
         error: WorkLimitExceeded,
     ) -> None:
@@ -138,16 +157,11 @@ class DeadLettering:
 
         The queue's dead-letter strategy does not matter, because the message may be routable.
         """
-        if not publisher.has_reported_work_limit:
-            publisher.has_reported_work_limit = True
-            _log.warning(
-                "cannot route a dead letter of queue '%s' in vhost '%s'; stored messages stay in the queue: %s",
-                *(info.name, info.vhost, error.text),
-            )
+        publisher.report_once(error.text)
         if message.position is None:
             return  # The queue rejected this publish, and its publisher has received a nack.
         limits = publisher.leader.limits
-        limits.defer_dead_letters([message.position], OVER_BUDGET_RETRY_MS)
+        limits.defer_dead_letter(message.position, OVER_BUDGET_RETRY_MS)
         limits.pause_dead_letters(self._backoff.reserve)
         self._mark(publisher.leader)
 
@@ -174,49 +188,42 @@ class DeadLettering:
 
 
 class DeadLetterPublisher:
-    """Settles or retries the messages of one queue leader, according to the outcome of their dead letters.
-
-    A position of None stands for a publish that the queue rejected, and therefore does not store.
-    """
+    """Settles or retries the messages of one queue leader, according to the outcome of their dead letters."""
 
     def __init__(
         self,
+        info: QueueInfo,
         leader: QueueLeader,
         mark: Callable[[QueueLeader], None],
         guard: Callable[[int], QueueFaultGuard],
+        clock: Callable[[], int],
     ) -> None:
         self.leader = leader
-        self.retries_rejected = False
-        """Whether dead letters that a target queue rejects are retried instead of dropped."""
-        self.links: set[QueueLink] = set()
-        """The links that dead letters were sent to.
-
-        A crashed queue may recover, so its rejections are always retried.
-        """
-        self.has_reported_work_limit = False
-        self.forwarder = Forwarder(self.on_confirmed, self.on_rejected, frees_space=True)
+        self._queue = f"queue '{info.name}' in vhost '{info.vhost}'"
+        self.forwarder = RetryingForwarder(
+            f"the dead letters of {self._queue}",
+            leader.limits.forwarding,
+            clock,
+            self._on_answered,
+            self._on_answered,
+        )
+        self.unstored = Forwarder[None](lambda _: None, lambda _: None, frees_space=True)
+        """Forwards the publishes that the queue has rejected. It does not store them, so they cannot be retried."""
+        self._reported_reasons: set[str] = set()
         self._mark = mark
         self._guard = guard
 
-    def wait_for_room(self, backlog: VhostBacklog) -> None:
-        if not self.forwarder.has_room(backlog):
-            self.leader.limits.wait_for_forwarder(ROOM_POLL_INTERVAL_MS)
+    def report_once(self, reason: str) -> None:
+        if reason not in self._reported_reasons:
+            self._reported_reasons.add(reason)
+            _log.warning(
+                "cannot route a dead letter of %s; stored messages stay in the queue: %s", self._queue, reason
+            )
 
-    def on_confirmed(self, positions: list[int | None]) -> None:
-        """Settle the messages whose dead letters are committed or have no target."""
+    def _on_answered(self, confirmed: Sequence[int] = ()) -> None:
+        """Settle the messages whose dead letters are committed or have no target, and continue with others."""
         with self._guard(self.leader.group):
-            self.leader.limits.on_dead_lettered(_stored_positions(positions))
+            self.leader.limits.on_dead_lettered(confirmed)
+            if self.leader.limits.forwarding.blocked:
+                self.leader.limits.retry_forwarding(self.forwarder.next_retry_at())
         self._mark(self.leader)
-
-    def on_rejected(self, positions: list[int | None]) -> None:
-        """Retry or drop the dead letters that are unroutable, or that a target queue rejected."""
-        if not self.retries_rejected and not any(link.crashed for link in self.links):
-            self.on_confirmed(positions)
-            return
-        with self._guard(self.leader.group):
-            self.leader.limits.defer_dead_letters(_stored_positions(positions), RETRY_DELAY_MS)
-        self._mark(self.leader)
-
-
-def _stored_positions(positions: list[int | None]) -> list[int]:
-    return [position for position in positions if position is not None]

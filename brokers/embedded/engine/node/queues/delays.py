@@ -30,7 +30,7 @@ from brokers.embedded.engine.core.routing.router import BCC, sender_routes
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
-from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.node.queues.forwarder import RetryingForwarder
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
@@ -47,7 +47,7 @@ CONTINUE_DELAY_S = 0.005
 """Delay before the next slice if work remains."""
 RESTRICTED_BYTES_PER_MS = 10_000
 RETRY_DELAY_MS = 1_000
-"""Delay before a message that a target queue rejected is retried."""
+"""Delay before a message is retried whose target is over its share."""
 
 _log = logging.getLogger(__name__)
 
@@ -105,21 +105,26 @@ class DelayReleaser:
     def __init__(
         self,
         replica: QueueReplica,
+        leader: QueueLeader,
         info: QueueInfo,
         metadata: Metadata,
         queues: Queues,
         backoff: OverBudgetBackoff,
     ) -> None:
-        self.leader = replica.leader
+        self.leader = leader
         self._replica = replica
         self._info = info
         self._metadata = metadata
         self._queues = queues
         self._schedule = Schedule()
         self._cursor = replica.state.settled.floor
-        self._in_flight: set[int] = set()
-        """The positions that were published but are not yet committed by all target queues."""
-        self._forwarder = Forwarder(self._on_confirmed, self._on_rejected, frees_space=True)
+        self._forwarder = RetryingForwarder(
+            f"the due messages of exchange '{info.name}' in vhost '{info.vhost}'",
+            leader.limits.forwarding,
+            replica.clock,
+            self._on_confirmed,
+            self._on_retained,
+        )
         self._backoff = backoff
         self._paused_until = self._restricted_until = 0
 
@@ -127,7 +132,7 @@ class DelayReleaser:
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
     ) -> bool:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
-        if self.leader is None or self.leader.is_read_only:
+        if self.leader.is_read_only:
             return False
         if not self._queues.can_route() or not self._queues.confirm_leadership(self._replica):
             return False
@@ -141,25 +146,33 @@ class DelayReleaser:
                 return True
             self._scan()
         backlog = self._queues.get_backlog(self._info.vhost)
-        while self._forwarder.has_room(backlog) and now >= max(self._paused_until, self._restricted_until):
-            position = self._schedule.pop_due(now)
-            if position is None:
-                return False
-            if self.is_waiting(position):
-                try:
-                    self._release(position, now)
-                except WorkLimitExceeded as error:
-                    self._retain(position, now, error)
+
+        def can_send() -> bool:
+            is_paused = now < max(self._paused_until, self._restricted_until)
+            return not is_paused and self._forwarder.has_room(backlog)
+
+        for retried in self._forwarder.take_retries(lambda: can_send() and clock() <= deadline):
+            self._try_release(retried, now)
+        is_full = self.leader.limits.forwarding.is_full
+        while not is_full and can_send() and (position := self._schedule.pop_due(now)) is not None:
+            self._try_release(position, now)
             if clock() > deadline:
                 return True
-        return False
+        return can_send() and self._forwarder.next_retry_at() <= now
+
+    def _try_release(self, position: int, now: int) -> None:
+        if self.is_waiting(position):
+            try:
+                self._release(position, now)
+            except WorkLimitExceeded as error:
+                self._retain(position, now, error)
 
     def is_waiting(self, position: int) -> bool:
-        """Return whether a delayed message is still waiting: it has not been published or discarded yet."""
+        """Return whether a delayed message is still waiting: it is not in flight, released or discarded."""
         return not (
-            position in self._in_flight
+            position in self._forwarder.sending
             or position in self._replica.state.settled
-            or (self.leader is not None and position in self.leader.dispatcher.settling)
+            or position in self.leader.dispatcher.settling
         )
 
     def release_now(self, positions: Iterable[int]) -> None:
@@ -170,7 +183,7 @@ class DelayReleaser:
     def discard(self, positions: Iterable[int]) -> list[int]:
         """Discard the messages among ``positions`` that are not in flight, and return their positions."""
         waiting = sorted(filter(self.is_waiting, positions))
-        if self.leader is None or not (settled := self.leader.dispatcher.settle(None, to_runs(waiting))):
+        if not (settled := self.leader.dispatcher.settle(None, to_runs(waiting))):
             return []
         self.leader.limits.pending_removals.append((SettleOutcome.PURGE, settled))
         self._queues.schedule_leader(self._replica)
@@ -192,7 +205,9 @@ class DelayReleaser:
         messages = self._replica.read(entry)
         ends, data = messages.slice(first - base, end - base)
         for position, (_, header, _) in enumerate(split_messages(ends, data), first):
-            if position not in self._in_flight:
+            if position not in self._forwarder.sending and not self.leader.limits.forwarding.is_waiting(
+                position
+            ):
                 self._schedule.add(
                     messages.stamp
                     + parse_delay(decode_selected_headers(header, (DELAY_HEADER,)).get(DELAY_HEADER)),
@@ -216,14 +231,13 @@ class DelayReleaser:
         if vhost is not None and self._info.name in vhost.exchanges:
             message_headers = MessageHeaders(properties, headers)
             targets = find_queues(vhost, self._info.name, key, lambda: message_headers, extra_keys)
-        links = [self._queues.link(queue) for queue in targets]
+        links = self._forwarder.omit_stored(position, [self._queues.link(queue) for queue in targets])
         if self._forwarder.must_wait(links):
             # Messages for other queues go first, and the pause limits how often a backlog is read in vain.
             self._schedule.add(now + RETRY_DELAY_MS, position)
             self._restricted_until = now + len(body) // RESTRICTED_BYTES_PER_MS
             return
-        self._in_flight.add(position)
-        self._forwarder.forward(position, links, route, header, body)
+        self._forwarder.send(position, links, route, header, body)
 
     def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:
@@ -237,17 +251,14 @@ class DelayReleaser:
 
     def _on_confirmed(self, positions: list[int]) -> None:
         """Settle the messages that all target queues have committed."""
-        self._in_flight.difference_update(positions)
-        if self._replica.leader is self.leader and self.leader is not None:
+        if self._replica.leader is self.leader:
             with self._queues.fences.guard(self._replica.group):
                 self.leader.remove_forwarded(to_runs(sorted(positions)))
             self._queues.schedule_leader(self._replica)
 
-    def _on_rejected(self, positions: list[int]) -> None:
-        """Schedule a retry for the messages that a full queue rejected."""
-        self._in_flight.difference_update(positions)
-        for position in positions:
-            self._schedule.add(self._replica.clock() + RETRY_DELAY_MS, position)
+    def _on_retained(self) -> None:
+        """Let the leader record the copies that other targets have stored."""
+        self._queues.schedule_leader(self._replica)
 
 
 class Delays:
@@ -281,7 +292,7 @@ class Delays:
             releaser = None
         elif releaser is None or releaser.leader is not leader:
             releaser = DelayReleaser(
-                self._queues.replicas[group], info, self._metadata, self._queues, self._backoff
+                self._queues.replicas[group], leader, info, self._metadata, self._queues, self._backoff
             )
         self._releasers[group] = releaser
         return releaser

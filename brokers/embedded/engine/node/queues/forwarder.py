@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import logging
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from brokers.embedded.engine.core.queue.forwarding import (
+    REPORT_DELAY_MS,
+    BlockedTarget,
+    Forwarding,
+    StoredCopies,
+)
+from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
-from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 
 Receipt = TypeVar("Receipt")
 
@@ -17,6 +26,42 @@ VHOST_WINDOWS: Final = 3
 MESSAGE_OVERHEAD_BYTES: Final = 8 << 10
 """Limits small messages to 1,024 in flight, which is the number that a failover can duplicate."""
 TARGET_OVERHEAD_BYTES: Final = 128
+MAX_WAITING_BYTES = 8 << 20
+"""Limits the positions that wait for one source's blocked targets. Consecutive ones need no memory."""
+
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Attempt(Generic[Receipt]):
+    """A message in flight, and the answers of its target queues."""
+
+    receipt: Receipt
+    backlog: VhostBacklog
+    size: int
+    unanswered: int
+    accepted: list[QueueLink] = field(default_factory=list)
+    rejected: list[QueueLink] = field(default_factory=list)
+    deleted: list[QueueLink] = field(default_factory=list)
+
+
+@dataclass(eq=False, slots=True)
+class _TargetSink(Generic[Receipt]):
+    """Implements ``client.ConfirmSink``: reports which queue has answered."""
+
+    forwarder: Forwarder[Receipt]
+    link: QueueLink
+    unanswered: int = 0
+
+    def on_acked(self, first: int, last: int) -> None:
+        self.forwarder.answer(self, first, last, lambda attempt: attempt.accepted)
+
+    def on_nacked(self, first: int, last: int) -> None:
+        self.forwarder.answer(self, first, last, lambda attempt: attempt.rejected)
+
+    def missed(self, first: int, last: int) -> None:
+        self.forwarder.answer(self, first, last, lambda attempt: attempt.deleted)
 
 
 class Forwarder(Generic[Receipt]):
@@ -38,15 +83,14 @@ class Forwarder(Generic[Receipt]):
         *,
         frees_space: bool,
     ) -> None:
-        self.in_flight: dict[int, Receipt] = {}
-        """The receipts of the messages that are neither confirmed nor rejected, by ascending confirm tag."""
+        self.in_flight: dict[int, Attempt[Receipt]] = {}
+        """The messages that are neither confirmed nor rejected, by ascending confirm tag."""
         self._on_confirmed = on_confirmed
         self._on_rejected = on_rejected
         self._frees_space = frees_space
-        self._aggregator = ConfirmAggregator(self)
+        self._sinks: dict[QueueLink, _TargetSink[Receipt]] = {}
         self._tag = 0
         self.in_flight_bytes = 0
-        self._charges: dict[int, tuple[VhostBacklog, int]] = {}
 
     def has_room(self, backlog: VhostBacklog) -> bool:
         """Return whether the source may read another message for the virtual host of ``backlog``.
@@ -84,29 +128,208 @@ class Forwarder(Generic[Receipt]):
             self._on_confirmed([receipt])
             return
         tag = self._tag = self._tag + 1
-        self.in_flight[tag] = receipt
         size = len(header) + len(body) + MESSAGE_OVERHEAD_BYTES + TARGET_OVERHEAD_BYTES * (len(links) - 1)
         backlog = links[0].publishes.backlog
-        self._charges[tag] = backlog, size
+        self.in_flight[tag] = Attempt(receipt, backlog, size, len(links))
         self.in_flight_bytes += size
         backlog.forwarded_bytes += size
-        self._aggregator.expect(tag, len(links))
         for link in links:
             link.publishes.has_internal_messages |= self._frees_space
             link.publishes.has_internal_copies |= len(links) > 1
-            if unique_keys:
-                link.publishes.add_unique(self._aggregator, tag, route, header, body, unique_keys)
+            sink = self._sinks.get(link) or self._sinks.setdefault(link, _TargetSink(self, link))
+            sink.unanswered += 1
+            if keys := unique_keys or self._get_keys(receipt, link):
+                link.publishes.add_unique(sink, tag, route, header, body, keys)
             else:
-                link.publishes.add(self._aggregator, tag, route, header, body, is_copy)
+                link.publishes.add(sink, tag, route, header, body, is_copy)
 
-    def on_acked(self, first: int, last: int) -> None:
-        self._on_confirmed([self._finish(tag) for tag in range(first, last + 1)])
+    def _get_keys(self, receipt: Receipt, link: QueueLink) -> Sequence[bytes]:
+        return ()
 
-    def on_nacked(self, first: int, last: int) -> None:
-        self._on_rejected([self._finish(tag) for tag in range(first, last + 1)])
+    def answer(
+        self,
+        sink: _TargetSink[Receipt],
+        first: int,
+        last: int,
+        select: Callable[[Attempt[Receipt]], list[QueueLink]],
+    ) -> None:
+        """Record one queue's answer for the tags ``first`` to ``last`` in the list that ``select`` returns."""
+        sink.unanswered -= last - first + 1
+        if not sink.unanswered:
+            del self._sinks[sink.link]
+        confirmed: list[Receipt] = []
+        rejected: list[Receipt] = []
+        for tag in range(first, last + 1):
+            attempt = self.in_flight[tag]
+            select(attempt).append(sink.link)
+            attempt.unanswered -= 1
+            if not attempt.unanswered:
+                del self.in_flight[tag]
+                self.in_flight_bytes -= attempt.size
+                attempt.backlog.forwarded_bytes -= attempt.size
+                (confirmed if self._finish(attempt) else rejected).append(attempt.receipt)
+        if confirmed:
+            self._on_confirmed(confirmed)
+        if rejected:
+            self._on_rejected(rejected)
 
-    def _finish(self, tag: int) -> Receipt:
-        backlog, size = self._charges.pop(tag)
-        self.in_flight_bytes -= size
-        backlog.forwarded_bytes -= size
-        return self.in_flight.pop(tag)
+    def _finish(self, attempt: Attempt[Receipt]) -> bool:
+        """Return whether a message is confirmed. A deleted queue is ignored, unless no other has the message."""
+        return bool(attempt.accepted) and not attempt.rejected
+
+
+class PositionForwarder(Forwarder[int]):
+    """Forwards the messages of one queue by position, and records partial results in ``copies``.
+
+    A message that is forwarded again then goes only to the targets that lack it.
+    """
+
+    def __init__(
+        self,
+        copies: StoredCopies | Forwarding,
+        on_confirmed: Callable[[list[int]], None],
+        on_rejected: Callable[[list[int]], None],
+        *,
+        frees_space: bool,
+    ) -> None:
+        super().__init__(on_confirmed, on_rejected, frees_space=frees_space)
+        self._copies = copies
+
+    def omit_stored(self, position: int, links: Sequence[QueueLink]) -> list[QueueLink]:
+        """Return the ``links`` whose queues have no copy of the message yet."""
+        return [link for link in links if not self._copies.has(link.group, position)]
+
+    def _is_final(self, link: QueueLink) -> bool:
+        """Return whether a rejection must not be retried, because each one would produce another dead letter."""
+        return link.settings.dead_letters_rejected_publishes and not link.crashed
+
+    def _finish(self, attempt: Attempt[int]) -> bool:
+        attempt.accepted += filter(self._is_final, attempt.rejected)
+        attempt.rejected = [link for link in attempt.rejected if not self._is_final(link)]
+        is_confirmed = self._is_complete(attempt)
+        if not is_confirmed:
+            for link in attempt.accepted:
+                self._copies.add(link.group, attempt.receipt, attempt.receipt + 1)
+        return is_confirmed
+
+    def _is_complete(self, attempt: Attempt[int]) -> bool:
+        return super()._finish(attempt)
+
+
+class RetryingForwarder(PositionForwarder):
+    """Forwards the messages of one queue leader until each target has stored them once.
+
+    A target that rejects a message gets no others until it accepts one again (see ``BlockedTarget``). The other
+    targets are not delayed. The source must pass the positions from ``take_retries`` to ``send`` again.
+
+    Args:
+        description: Names the messages in the log.
+        clock: Returns the time in milliseconds.
+        on_retained: Called after messages were rejected, which changes ``next_retry_at``.
+    """
+
+    def __init__(
+        self,
+        description: str,
+        forwarding: Forwarding,
+        clock: Callable[[], int],
+        on_confirmed: Callable[[list[int]], None],
+        on_retained: Callable[[], None],
+    ) -> None:
+        super().__init__(forwarding, on_confirmed, lambda positions: on_retained(), frees_space=True)
+        self.retries_when_full = True
+        """If false, only a fenced queue is retried, and a full one loses the message."""
+        self.sending: set[int] = set()
+        """The positions of the messages in flight."""
+        self._description = description
+        self._forwarding = forwarding
+        self._blocked = forwarding.blocked
+        self._clock = clock
+        self._retried_group: int | None = None
+        """The target for which ``take_retries`` has yielded a message that was not sent to it yet."""
+        self._key_prefix = secrets.token_bytes(8)
+
+    def send(
+        self, position: int, links: Sequence[QueueLink], route: bytes, header: bytes, body: bytes | memoryview
+    ) -> None:
+        """Forward a message to ``links``, which ``omit_stored`` has returned. It waits for the blocked ones."""
+        ready = []
+        for link in links:
+            if link.group in self._blocked and link.group != self._retried_group:
+                self._blocked[link.group].waiting.add(position, position + 1)
+            else:
+                ready.append(link)
+        if self._retried_group is not None and any(link.group == self._retried_group for link in ready):
+            self._blocked[self._retried_group].credit -= 1
+            self._retried_group = None
+        if ready:
+            self.sending.add(position)
+            self.forward(position, ready, route, header, body)
+        elif not self._forwarding.is_waiting(position):
+            self._on_confirmed([position])
+
+    def next_retry_at(self) -> int:
+        """Return when ``take_retries`` has a message, or ``NEVER`` if that depends on an answer."""
+        return min(
+            (target.retry_at for target in self._blocked.values() if self._peek(target) is not None),
+            default=NEVER,
+        )
+
+    def take_retries(self, can_send: Callable[[], bool]) -> Iterator[int]:
+        """Yield the positions to route and send again, while ``can_send()`` is true."""
+        for group, target in list(self._blocked.items()):
+            while (
+                (position := self._peek(target)) is not None
+                and self._clock() >= target.retry_at
+                and can_send()
+            ):
+                target.waiting.remove(position, position + 1)
+                self._retried_group = group
+                yield position
+                if (
+                    self._retried_group is not None
+                ):  # The message is gone, or is no longer routed to this target.
+                    self._retried_group = None
+                    self._unblock_if_drained(group)
+        self._forwarding.is_full = self._forwarding.memory_bytes() > MAX_WAITING_BYTES
+
+    def _peek(self, target: BlockedTarget) -> int | None:
+        position = target.find_next(self._clock()) if target.credit > 0 else None
+        return None if position in self.sending else position
+
+    def _get_keys(self, receipt: int, link: QueueLink) -> Sequence[bytes]:
+        # A full MQTT session queue can store the copies for some recipients and reject the others.
+        is_divisible = link.publishes.copier is not None and link.settings.rejects_publishes
+        return [b"%s%d" % (self._key_prefix, receipt)] if is_divisible else ()
+
+    def _is_final(self, link: QueueLink) -> bool:
+        return super()._is_final(link) or not (self.retries_when_full or link.crashed)
+
+    def _is_complete(self, attempt: Attempt[int]) -> bool:
+        position = attempt.receipt
+        self.sending.remove(position)
+        for link in attempt.accepted:
+            if link.group in self._blocked:
+                self._blocked[link.group].on_accepted()
+                self._unblock_if_drained(link.group)
+        # The retry for a deleted queue routes the message again, and so finds any queue that has replaced it.
+        for link in attempt.rejected + attempt.deleted:
+            self._block(link, position)
+        return not self._forwarding.is_waiting(position)
+
+    def _block(self, link: QueueLink, position: int) -> None:
+        target = self._blocked.get(link.group) or self._blocked.setdefault(
+            link.group, BlockedTarget(link.name)
+        )
+        depends_on_message = link.settings.max_bytes is not None or link.publishes.copier is not None
+        target.on_rejected(position, self._clock(), may_accept_others=depends_on_message and not link.crashed)
+        if target.delay >= REPORT_DELAY_MS and not target.was_reported:
+            target.was_reported = True
+            _log.warning(
+                "%s wait for queue '%s', which is %s; they are kept and retried until it accepts them",
+                *(self._description, link.name, "fenced" if link.crashed else "full"),
+            )
+
+    def _unblock_if_drained(self, group: int) -> None:
+        if not self._blocked[group].waiting and (target := self._blocked.pop(group)).was_reported:
+            _log.info("%s no longer wait for queue '%s'", self._description, target.name)

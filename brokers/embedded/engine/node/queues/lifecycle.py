@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from functools import partial
 
@@ -20,6 +21,8 @@ from brokers.embedded.engine.node.queues.delays import Delays
 from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.environment import env
+
+_log = logging.getLogger(__name__)
 
 
 class QueueLifecycle:
@@ -72,10 +75,41 @@ class QueueLifecycle:
                 self._replication.multi.campaign(info.group, self._scheduler.now())
 
     def queue_deleted(self, info: QueueInfo, reason: events.Reason) -> None:
+        self._report_discarded(info, reason)
         self._delays.remove(info.group)
         self._dead_letters.forget(info.group)
         self._sockets.cancel_consumers(self._queues.remove(info, reason))
         self._replication.remove_group(info.group)
+
+    def _report_discarded(self, info: QueueInfo, reason: events.Reason) -> None:
+        """Log the messages that are lost with a queue: on its leader's node, or without a leader on every node."""
+        replica, leader = self._queues.replicas.get(info.group), self._queues.leader_of(info.group)
+        fenced_nodes = self._queues.fences.fenced_nodes(info.group)
+        if replica is not None and replica.leader is not None:
+            dispatcher = replica.leader.dispatcher
+            count = str(dispatcher.ready + len(dispatcher.held) + dispatcher.unavailable)
+        elif (
+            leader in self._directory.live_nodes()
+            and leader != self._local.me.id
+            and leader not in fenced_nodes
+        ):
+            return
+        elif replica is not None and replica.state.messages:
+            count = f"about {replica.state.messages}"
+        else:
+            count = "an unknown number of"
+        if count != "0":
+            _log.log(
+                logging.WARNING if info.home is None else logging.INFO,
+                "%s '%s' in vhost '%s' was deleted with %s messages (reason: %s)",
+                *(
+                    "exchange" if info.type == DELAY_QUEUE else "queue",
+                    info.name,
+                    info.vhost,
+                    count,
+                    reason.value,
+                ),
+            )
 
     def queue_renamed(self, info: QueueInfo) -> None:
         """Give a queue that a standby has renamed the settings and the leader that its new name calls for."""

@@ -239,7 +239,7 @@ class Queues:
             if is_session_queue(info.name):
                 link.publishes.copier = Copier(link, info, self._metadata)
             if (settings := self.settings(info.group)) is not None:
-                link.settlements.configure(settings)
+                link.configure(settings)
             leader = self.leader_of(info.group)
             if leader == self._me or leader in self._peers.links:
                 link.leader, link.term = leader, self.term_of(info.group)
@@ -444,7 +444,7 @@ class Queues:
         record.settings, record.policies, record.is_outdated = settings, policies, False
         link = self.links.get(group)
         if link is not None:
-            link.settlements.configure(settings)
+            link.configure(settings)
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)

@@ -131,8 +131,9 @@ class QueueReplica:
         """Return the memory that only removing messages can free. Caches and the history's index are left out."""
         state = self.state
         recipients = None if self.leader is None else self.leader.dispatcher.recipients
-        recipient_bytes = 0 if recipients is None else RECIPIENT_BYTES * len(recipients.backlogs)
-        return state.memory_bytes() - RUN_BYTES * max(0, len(state.index) - state.messages) + recipient_bytes
+        leader_bytes = 0 if recipients is None else RECIPIENT_BYTES * len(recipients.backlogs)
+        leader_bytes += 0 if self.leader is None else self.leader.limits.forwarding.memory_bytes()
+        return state.memory_bytes() - RUN_BYTES * max(0, len(state.index) - state.messages) + leader_bytes
 
     def _clear_cache(self) -> None:
         self._cache.clear()

@@ -75,6 +75,7 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "redelivered_below": state.redelivered_below,
         "published": state.published,
         "settled_total": state.settled_total,
+        "copies": sorted(state.copies.to_list()),
         "settled": [state.settled.floor, *state.settled.runs_above_floor()],
         "entries": state.index.to_ints(unmoved) if unmoved < state.next_position else [],
         "moved": [(p.first, p.end, p.entry, p.slot) for places in state.moved.by_entry() for p in places],

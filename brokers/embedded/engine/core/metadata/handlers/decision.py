@@ -23,6 +23,7 @@ class Context:
     that can host replicas, including this one. ``last_queue`` is the queue last declared on the channel, if
     any, which an empty queue name refers to. ``default_queue_type`` is the node's default, for vhosts that have
     none. ``is_event_exchange_enabled`` lets users without a monitoring tag bind to the event exchange.
+    ``is_forced`` lets an operator delete a queue that has no leader, and whose messages are therefore unknown.
     """
 
     vhost: str
@@ -34,6 +35,7 @@ class Context:
     last_queue: str = ""
     default_queue_type: str = "classic"
     is_event_exchange_enabled: bool = False
+    is_forced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class QueueRequest:
     before a deletion, subject to ``if_unused`` and ``if_empty``. ``messages`` is the number of ready or
     purged messages.
 
-    If ``required`` is false and the leader is unavailable, ``then(0, 0)`` is used. If the queue is deleted
+    If ``required`` is false and the leader is unavailable, ``then`` gets an estimate. If the queue is deleted
     before it responds, the method is decided again.
     """
 

@@ -189,7 +189,10 @@ def _reply_with_counts(queue: QueueInfo, method: m.QueueDeclare) -> Decision:
     if method.nowait:
         return None
     return QueueRequest(
-        queue, "count", lambda messages, consumers: m.QueueDeclareOk(queue.name, messages, consumers)
+        queue,
+        "count",
+        lambda messages, consumers: m.QueueDeclareOk(queue.name, messages, consumers),
+        required=False,
     )
 
 
@@ -217,9 +220,9 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
         # An operator cannot see whether a consumer will requeue its messages, so these count for the control API.
         check = EmptyCheck.ALL if context.user is None else EmptyCheck.EXCEPT_UNACKED
         return QueueRequest(queue, "close", on_closed, if_unused=method.if_unused, if_empty=check)
-    # Closed first, so that the queue confirms nothing while the deletion is undecided. A queue without a leader
-    # cannot be closed, but must be deletable.
-    return QueueRequest(queue, "close", on_closed, required=method.if_unused, if_unused=method.if_unused)
+    # Closed first, so that the queue confirms nothing while the deletion is undecided.
+    needs_leader = method.if_unused or not context.is_forced
+    return QueueRequest(queue, "close", on_closed, required=needs_leader, if_unused=method.if_unused)
 
 
 def purge_queue(metadata: Metadata, context: Context, method: m.QueuePurge) -> Decision:
@@ -305,7 +308,14 @@ def delete_exchange(metadata: Metadata, context: Context, method: m.ExchangeDele
     reply = None if method.nowait else m.ExchangeDeleteOk()
     if name not in metadata.state.vhost(context.vhost).exchanges:
         return reply
-    return Commit(commands.delete_exchange(context.vhost, name, method.if_unused), reply_after_commit(reply))
+    commit = Commit(
+        commands.delete_exchange(context.vhost, name, method.if_unused), reply_after_commit(reply)
+    )
+    delay_queue = metadata.state.vhost(context.vhost).delay_queues.get(name)
+    if delay_queue is None or context.user is None:
+        return commit
+    # As for a queue, only an operator may discard delayed messages that are unavailable.
+    return QueueRequest(delay_queue, "count", lambda messages, consumers: commit)
 
 
 MAX_BINDINGS = 1_000_000

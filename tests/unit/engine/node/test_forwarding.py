@@ -1,0 +1,224 @@
+"""A message that some of its target queues reject is stored exactly once in each of them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.queue import entries, forwarding
+from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
+from brokers.embedded.engine.core.queue.standby_entries import can_replicate
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
+from brokers.embedded.engine.node.queues import forwarder
+from brokers.embedded.engine.node.queues.replicas import QueueReplica
+from tests.unit.engine.amqp.recording import publish
+from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+
+__all__ = ["run"]
+
+COUNT = 20
+SOURCES = ["dead letters", "delayed messages"]
+
+
+@pytest.fixture(autouse=True)
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarding, "MIN_RETRY_DELAY_MS", 5)
+    monkeypatch.setattr(forwarding, "MAX_RETRY_DELAY_MS", 20)
+    for module in (forwarding, forwarder):
+        monkeypatch.setattr(module, "REPORT_DELAY_MS", 20)
+
+
+def get_replica(broker: Broker, name: str) -> QueueReplica:
+    vhost = broker.node.metadata.state.vhosts["/"]
+    return broker.node.queues.replicas[(vhost.queues.get(name) or vhost.delay_queues[name]).group]
+
+
+def read_bodies(broker: Broker, name: str) -> list[bytes]:
+    replica = get_replica(broker, name)
+    locations = [
+        (position, replica.state.locate(position)) for position in range(replica.state.next_position)
+    ]
+    return [
+        bytes(replica.read(entry).message(position - base)[2]) for position, (entry, base, _) in locations
+    ]
+
+
+def get_blocked(broker: Broker, name: str) -> tuple[str, ...]:
+    leader = get_replica(broker, name).leader
+    return () if leader is None else leader.limits.forwarding.blocked_names
+
+
+async def limit(broker: Broker, **definition: object) -> None:
+    definition = {"overflow": "reject-publish"} | {
+        key.replace("_", "-"): value for key, value in definition.items()
+    }
+    await broker.call("set_policy", name="limit", pattern="^full$", definition=definition)
+
+
+async def declare(broker: Broker, source: str) -> Client:
+    """Declare ``source``, which forwards to the queues ``healthy`` and ``full``."""
+    client = await broker.connect()
+    if source == "delayed messages":
+        await client.call(
+            m.ExchangeDeclare(source, "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+        )
+    else:
+        arguments: dict[str, object] = {}
+        if source == "dead letters":
+            arguments = {
+                "x-message-ttl": 0,
+                "x-dead-letter-exchange": source,
+                "x-dead-letter-strategy": "at-least-once",
+            }
+        await client.call(
+            m.ExchangeDeclare(source, "fanout"), m.QueueDeclare(source, durable=True, arguments=arguments)
+        )
+    for name in ("healthy", "full"):
+        await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, source))
+    return client
+
+
+def send(client: Client, source: str, bodies: list[bytes]) -> None:
+    exchange, properties = (
+        source if source == "delayed messages" else "",
+        BasicProperties(headers={"x-delay": 1}),
+    )
+    client.send(
+        *(publish(1, body, exchange=exchange, routing_key=source, properties=properties) for body in bodies)
+    )
+
+
+BODIES = [b"%d" % number for number in range(COUNT)]
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("obstacle", ["full", "fenced"])
+def test_each_target_stores_one_copy_in_order_even_after_a_leader_change(
+    run: Run, source: str, obstacle: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, queues = await declare(broker, source), broker.node.queues
+        group = get_replica(broker, "full").group
+        if obstacle == "full":
+            await limit(broker, max_length=0)
+        else:
+            queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+        send(client, source, BODIES[:5])
+        await until(lambda: get_blocked(broker, source) == ("full",))
+        send(client, source, BODIES[5:])
+        replica = get_replica(broker, source)
+        await until(lambda: sum(map(len, replica.state.copies.by_group.values())) == COUNT)
+        assert QueueState.load(replica.state.dump()).copies.to_list() == replica.state.copies.to_list()
+        queues._suspend(replica)
+        await until(lambda: get_blocked(broker, source) == ("full",))
+        assert f"wait for queue 'full', which is {obstacle}" in caplog.text
+
+        await limit(broker, max_length=COUNT)
+        queues.lift_damage_fence(group)
+        await until(lambda: not broker.messages(source))
+        assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES
+        assert not replica.state.copies.by_group
+        assert not get_blocked(broker, source)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("removal", [m.QueueDelete("full"), m.QueueUnbind("full")])
+def test_messages_leave_their_source_when_the_blocked_target_is_removed(
+    run: Run, source: str, removal: m.Method
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await declare(broker, source)
+        await limit(broker, max_length=0)
+        send(client, source, BODIES)
+        await until(lambda: get_blocked(broker, source))
+        await client.call(m.QueueUnbind("full", source) if isinstance(removal, m.QueueUnbind) else removal)
+        await until(lambda: not broker.messages(source))
+        assert read_bodies(broker, "healthy") == BODIES
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_message_that_never_fits_does_not_hold_up_later_ones(run: Run, source: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await declare(broker, source)
+        await limit(broker, max_length_bytes=1000)
+        send(client, source, [bytes(2000), bytes(3000), *BODIES])
+        await until(lambda: broker.messages("full") == COUNT and broker.messages(source) == 2)
+        assert broker.messages("healthy") == COUNT + 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_target_that_dead_letters_rejected_publishes_is_not_retried(run: Run, source: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await declare(broker, source)
+        await client.call(m.QueueDeclare("overflow", durable=True), m.QueueBind("overflow", "amq.fanout"))
+        await limit(broker, max_length=0, overflow="reject-publish-dlx", dead_letter_exchange="amq.fanout")
+        send(client, source, BODIES)
+        await until(lambda: broker.messages("overflow") >= COUNT and not broker.messages(source))
+        assert read_bodies(broker, "overflow") == BODIES
+
+    run(scenario)
+
+
+def test_a_repeated_redrive_omits_the_queues_that_have_the_messages(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        send(await declare(broker, "parked"), "parked", BODIES)
+        await until(lambda: broker.messages("parked") == COUNT)
+        for attempt, (max_length, done) in enumerate([(0, 0), (5, 5), (COUNT, COUNT - 5)]):
+            await limit(broker, max_length=max_length)
+            assert (await broker.call("redrive", name="parked", run=str(attempt), exchange="parked"))[
+                "done"
+            ] == done
+        assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES
+
+    run(scenario)
+
+
+def test_a_resumed_replay_omits_the_queues_that_have_the_messages(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        send(await declare(broker, "history"), "history", BODIES)
+        await until(lambda: broker.messages("history") == COUNT)
+        status: Any = {"cursor": 0}
+        for max_length, state in [(0, "failed"), (5, "failed"), (COUNT, "done")]:
+            await limit(broker, max_length=max_length)
+            status = await broker.call(
+                "replay_start",
+                name="history",
+                id="r",
+                first=status["cursor"],
+                end=COUNT,
+                to_exchange="history",
+            )
+            while status["state"] == "running":
+                await asyncio.sleep(0)
+                status = await broker.node.api.call("replay_status", {"id": "r", "node": status["node"]})
+            assert status["state"] == state
+        assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES
+
+    run(scenario)
+
+
+def test_a_blocked_target_gets_one_message_after_each_growing_delay() -> None:
+    target, now, delays = BlockedTarget("full"), 0, []
+    target.waiting.add(1, 100_000)
+    for _ in range(3):
+        target.on_rejected(0, now)
+        assert (target.credit, target.find_next(now)) == (1, 0)
+        delays.append(target.retry_at - now)
+        now = target.retry_at
+    assert delays == [5, 10, 20]
+
+
+@pytest.mark.parametrize("payload", [entries.encode_copies(7, [(0, 1)]), entries.encode_expire_keys(1, 1)])
+def test_a_standby_follows_the_log_past_the_entry(payload: bytes) -> None:
+    assert can_replicate(Entry(1, 1, 1, KIND_DATA, payload))

@@ -1,0 +1,123 @@
+"""A queue that exists but cannot be served never looks absent or empty, and only an operator can delete it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import pytest
+
+from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.node.listeners import requests, topology_requests
+from tests.unit.engine.amqp.recording import publish
+from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_forwarding import get_replica
+
+__all__ = ["run"]
+
+DECLARE = m.QueueDeclare("q", durable=True)
+
+
+async def fill(broker: Broker) -> Client:
+    client = await broker.connect()
+    await client.call(DECLARE)
+    client.send(publish(1) * 3)
+    await until(lambda: broker.messages("q") == 3)
+    return client
+
+
+def fence(broker: Broker, name: str = "q") -> None:
+    broker.node.queues.fence(get_replica(broker, name).group, ValueError("a fault"))
+
+
+def lose_leader(broker: Broker) -> None:
+    replica = get_replica(broker, "q")
+    broker.node.queues._suspend(replica)
+    broker.node.queues._suspended.remove(replica.group)
+
+
+@pytest.mark.parametrize("make_unavailable", [fence, lose_leader])
+def test_declarations_and_bindings_are_answered_from_the_metadata(
+    run: Run, make_unavailable: Callable[[Broker], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(topology_requests, "COUNT_TIMEOUT_S", 0)
+
+    async def scenario(broker: Broker) -> None:
+        client = await fill(broker)
+        make_unavailable(broker)
+        for method in (DECLARE, m.QueueDeclare("q", passive=True)):
+            client.send(method)
+            assert (await client.expect(m.QueueDeclareOk)).message_count == 3
+        await client.call(m.QueueBind("q", "amq.fanout"))
+        client.send(m.QueueDeclare("q"))
+        assert (await client.expect(m.ChannelClose)).reply_code == 406
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("make_unavailable", [fence, lose_leader])
+@pytest.mark.parametrize(
+    "method", [m.BasicGet("q"), m.BasicConsume("q"), m.QueuePurge("q"), m.QueueDelete("q")]
+)
+def test_requests_that_need_the_leader_fail_without_a_404(
+    run: Run, make_unavailable: Callable[[Broker], None], method: m.Method, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await fill(broker)
+        make_unavailable(broker)
+        if make_unavailable is lose_leader:
+            monkeypatch.setattr(requests, "NO_LEADER_TIMEOUT_S", 0)
+        client.send(method)
+        if make_unavailable is fence and isinstance(method, m.QueueDelete):
+            assert (await client.expect(m.ChannelClose)).reply_code == 406
+        else:
+            assert (await client.expect(m.ConnectionClose)).reply_code == 541
+        assert broker.messages("q") == 3
+
+    run(scenario)
+
+
+def test_an_operator_must_force_the_deletion_which_is_logged(
+    run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await fill(broker)
+        fence(broker)
+        for method, code in (("purge_queue", NO_QUORUM), ("delete_queue", CONFLICT)):
+            with pytest.raises(ControlError, match="is fenced") as raised:
+                await broker.call(method, name="q")
+            assert raised.value.code == code
+        await broker.call("delete_queue", name="q", force=True)
+        await until(lambda: "queue 'q' in vhost '/' was deleted with about 3 messages" in caplog.text)
+
+    run(scenario)
+
+
+def test_a_client_cannot_delete_a_fenced_delayed_exchange(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.ExchangeDeclare("x", "x-delayed-message", arguments={"x-delayed-type": "fanout"}))
+        client.send(publish(1, exchange="x", properties=BasicProperties(headers={"x-delay": 60_000})))
+        await until(lambda: broker.messages("x"))
+        fence(broker, "x")
+        client.send(m.ExchangeDelete("x"))
+        assert "exchange 'x' in vhost '/' is fenced" in (await client.expect(m.ChannelClose)).reply_text
+
+    run(scenario)
+
+
+def test_only_deletions_that_discard_messages_are_logged(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+
+    async def scenario(broker: Broker) -> None:
+        await (await fill(broker)).call(m.QueuePurge("q"), m.QueueDelete("q"))
+        assert "user 'guest' purged 3 messages from queue 'q'" in caplog.text
+        assert "was deleted with" not in caplog.text
+        await (await fill(broker)).call(m.QueueDelete("q"))
+        await until(
+            lambda: "queue 'q' in vhost '/' was deleted with 3 messages (reason: deleted)" in caplog.text
+        )
+
+    run(scenario)
