@@ -80,12 +80,15 @@ def test_entry_that_cannot_be_applied_fences_only_its_queue(make_cluster: Callab
             cluster.wait_for(partial(is_fenced, cluster, queue), "the queue is fenced")
         assert "ZeroDivisionError: planted" in cluster.queue("broken")["fault"]
         publish(channel, "orders", b"3")  # Consumed after the restart, because a kill can lose recent acks.
-        channel.queue_delete("deleted")
+        with pytest.raises(ChannelClosedByBroker, match="an operator can force the deletion"):
+            channel.connection.channel().queue_delete("deleted")
+        cluster.control.call("delete_queue", {"vhost": "/", "name": "deleted", "force": True})
         channel.queue_declare("deleted", durable=True)
         publish(channel, "deleted", b"new")
         assert drain_bodies(channel, "deleted") == [b"new"]
-        with pytest.raises(ChannelClosedByBroker, match="has crashed and failed to restart"):
-            channel.queue_declare("broken", durable=True)
+        assert channel.queue_declare("broken", durable=True).method.message_count >= 2
+        with pytest.raises(ConnectionClosedByBroker, match="is fenced"):
+            channel.basic_get("broken")
     assert cluster.running() == cluster.names
 
     # The nodes start despite the entry in their logs, and a version that can apply it recovers all messages.

@@ -112,7 +112,7 @@ def explain_settings(
             continue
         if gate_strictness(name, values[0][1]) is not None:
             values.sort(key=lambda entry: gate_strictness(name, entry[1]) or 0)
-        elif all(isinstance(value, int) and not isinstance(value, bool) for _, value in values):
+        elif all(type(value) is int for _, value in values):
             values.sort(key=lambda entry: strictness(name, int(str(entry[1]))))
         resolved.append(Setting(name, values[0][1], values[0][0], tuple(values)))
     return tuple(resolved)

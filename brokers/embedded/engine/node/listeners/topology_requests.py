@@ -262,11 +262,7 @@ class TopologyRequests:
             else:
                 self._execute(request, self._if_queue_is_open(context, method, decision), retry)
             return
-        # The decision may be outdated. It only selects the error that a timeout is reported with.
-        dependency = self._cluster
-        if isinstance(decision, QueueRequest) and decision.required:
-            dependency = queue_dependency(decision.info)
-        request.wait_for(dependency.awaiting_topology())
+        request.wait_for(self._cluster.awaiting_topology())
         self._requests.defer(request, can_decide, retry)
 
     def _if_queue_is_open(self, context: Context, method: m.Method, decision: Decision) -> Decision:
