@@ -181,9 +181,8 @@ def test_a_queue_without_a_leader_gets_no_new_binding_but_can_be_deleted(cluster
     cluster.kill(down)
     with channel_on(cluster, next(name for name in cluster.names if name != down)) as channel:
         assert channel.queue_declare("orders", passive=True).method.message_count > 0
-        channel.queue_bind("orders", "amq.direct", "key")
         with pytest.raises(ConnectionClosedByBroker, match="no leader"):
-            channel.queue_delete("orders")
+            channel.queue_bind("orders", "amq.direct", "key")
     cluster.control.call("delete_queue", {"vhost": "/", "name": "orders", "force": True})
 
 

@@ -22,7 +22,7 @@ DECLARE = m.QueueDeclare("q", durable=True)
 
 async def fill(broker: Broker) -> Client:
     client = await broker.connect()
-    await client.call(DECLARE)
+    await client.call(DECLARE, m.QueueBind("q", "amq.fanout"))
     client.send(publish(1) * 3)
     await until(lambda: broker.messages("q") == 3)
     return client

@@ -269,11 +269,14 @@ class TopologyRequests:
         """Make ``queue.bind`` wait until the queue's leader confirms that the queue is not being deleted.
 
         A delete with an unknown outcome may be in progress, and would later remove the new binding with the queue.
+        Clients repeat existing bindings whenever they connect, so those are answered even without a leader.
         """
         if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
             return decision
         info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
-        return QueueRequest(info, "count", lambda messages, consumers: decision, required=False)
+        is_fenced = self._queues.fences.is_unavailable(info, self._live_nodes())
+        needs_leader = isinstance(decision, Commit) and not is_fenced
+        return QueueRequest(info, "count", lambda messages, consumers: decision, required=needs_leader)
 
     def _log_applied_condition(self) -> Callable[[], bool]:
         """Return a condition that is true once the entries now in the metadata log are applied or truncated."""
