@@ -296,7 +296,7 @@ def test_delete_returns_message_count(cluster: Cluster, client: Client) -> None:
     assert queue is not None
     client.counts = (3, 1)
     assert client.ok(m.QueueDelete(queue="q")) == m.QueueDeleteOk(message_count=3)
-    assert not client.queue_requests[-1].required
+    assert client.queue_requests[-1].required
     assert cluster.events[-1] == QueueDeleted(queue, Reason.DELETED)
     assert client.ok(m.QueueDelete(queue="q")) == m.QueueDeleteOk(message_count=0)
 
