@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.queue import entries, standby_entries
-from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE
+from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE, OWN_WINDOW
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey, SettleOutcome
 from brokers.embedded.engine.core.queue.gate_record import GateRecord, encode_gate
 from brokers.embedded.engine.core.queue.standby_entries import COPYING, Cursor, Replicated, replicate
@@ -238,3 +238,12 @@ def test_former_primary_that_is_promoted_again_cannot_be_followed_by_its_digest(
     former.promote()
     assert former.state.promotion is not None
     assert former.state.promotion.digest != other.state.digest()
+
+
+def test_standby_follows_the_expiry_of_deduplication_keys() -> None:
+    source, standby = Queue(), Queue()
+    for queue in (source, standby):
+        queue.state.keys.check_duplicate(DeduplicationKey(0, bytes(16), OWN_WINDOW, 10, 1), 0, 0)
+    source.apply([entries.encode_expire_keys(OWN_WINDOW, 1)])
+    standby.follow(source)
+    assert not standby.state.keys

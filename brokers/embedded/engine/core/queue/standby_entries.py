@@ -33,6 +33,8 @@ _GAP: Final = Struct(">BQ")
 _PROMOTE: Final = Struct(">BQ??")
 _OMITTED_KINDS: Final = (entries.MOVE, entries.JOURNAL, entries.CLOSE)
 """A closed queue is deleted, which the standby learns from the definitions."""
+_SITE_KINDS: Final = (entries.LOST, entries.REPLICATED, entries.GAP, entries.BASE, entries.PROMOTE)
+"""These entries have a meaning only in the log of their own site."""
 
 
 class Cursor(NamedTuple):
@@ -105,7 +107,7 @@ class Replicated(NamedTuple):
 
 def can_replicate(entry: Entry) -> bool:
     """Return whether a standby can apply ``entry``: it is no tombstone, and was not itself replicated."""
-    return entry.kind != KIND_DATA or entries.LOST < entry.payload[0] < entries.REPLICATED
+    return entry.kind != KIND_DATA or entry.payload[0] not in _SITE_KINDS
 
 
 def replicate(cursor: Cursor, source_entries: Sequence[Entry]) -> Iterator[bytes]:
