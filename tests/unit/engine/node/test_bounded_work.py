@@ -423,6 +423,47 @@ def test_auto_delete_exchanges_are_removed_in_parts(run: Run, monkeypatch: pytes
     run(scenario)
 
 
+def test_a_restart_does_not_repeat_a_postponed_auto_delete(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "MAX_REMOVED_BYTES", 1)
+
+    async def declare_again(broker: Broker) -> None:
+        client, exchanges = await broker.connect(), broker.node.metadata.state.vhosts["/"].exchanges
+        await client.call(*(m.ExchangeDeclare(name, durable=True, auto_delete=True) for name in "ab"))
+        await client.call(m.ExchangeBind("a", "b"), m.ExchangeBind("amq.direct", "a"))
+        await client.call(m.ExchangeUnbind("amq.direct", "a"))
+        await until(lambda: "b" not in exchanges)
+        await client.call(m.ExchangeDeclare("b", durable=True))
+
+    async def check(broker: Broker) -> None:
+        await (await broker.connect()).call(m.ExchangeDeclare("later"))
+        assert "b" in broker.node.metadata.state.vhosts["/"].exchanges
+
+    run(declare_again)
+    run(check)
+
+
+def test_a_closed_connection_gets_no_delivery_while_its_consumers_wait_to_be_released(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.node.listeners.broker.MAX_PROMPT_RELEASES", 0)
+
+    async def scenario(broker: Broker) -> None:
+        client, deferred = await broker.connect(), list[Callable[[], None]]()
+        await client.call(m.QueueDeclare("q"), m.BasicConsume("q", no_ack=True))
+        with monkeypatch.context() as patch:
+            patch.setattr(broker.node.broker.slice, "run", lambda action, vhost: deferred.append(action))
+            client.socket.connection.close("test")
+        await broker.call("publish", routing_key="q", payload="m")
+        [(_, leader)] = broker.node.queues.local_leaders()
+        await until(lambda: leader.deliveries.delivered and not broker.node.queues.has_work())
+        for release in deferred:
+            release()
+        assert not client.socket.connection.counts.deliver
+        await (await broker.connect()).call(m.BasicGet("q"))
+
+    run(scenario)
+
+
 def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         for declare in (m.QueueDeclare, m.ExchangeDeclare):

@@ -382,6 +382,11 @@ def delete_exchange(vhost: str, name: str, if_unused: bool = False) -> Command:
     return {"op": "delete_exchange", "vhost": vhost, "name": name, "if_unused": if_unused}
 
 
+def finish_auto_delete(vhost: str, name: str) -> Command:
+    """Build a command that deletes an exchange only if its automatic removal is still postponed."""
+    return {**delete_exchange(vhost, name), "if_postponed": True}
+
+
 def bind(binding: Binding, connection: str) -> Command:
     """Build a command that adds a binding. It is rejected for a queue exclusive to another connection."""
     return {"op": "bind", "connection": connection, **fields_to_json(binding)}

@@ -133,6 +133,8 @@ def _dump_vhost(vhost: VHost) -> Iterator[str]:
     }
     if vhost.link_holders or vhost.link_checkpoints:
         fields["links"] = [vhost.link_holders, vhost.link_checkpoints]
+    if vhost.unused_exchanges:
+        fields["unused_exchanges"] = sorted(vhost.unused_exchanges)
     arrays = {
         "policies": _dump_resources(vhost.policies.values(), 0),
         "operator_policies": _dump_resources(vhost.operator_policies.values(), 0),
@@ -222,6 +224,7 @@ def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
         state.add_queue(QueueInfo(*[vhost_name, *row, table, group, tuple(replicas), home, type_]))
     for source, kind, *row, arguments in value["bindings"]:
         vhost.bind(Binding(*[vhost_name, source, ResourceKind(kind), *row, arguments_from_json(arguments)]))
+    vhost.unused_exchanges = set(value.get("unused_exchanges", ()))
 
 
 def diff_states(before: MetadataState, after: MetadataState) -> list[Event]:

@@ -47,6 +47,8 @@ class VHost:
         self.default_queue_type = ""
         """The type of new queues that are declared without one. If empty, the node's default applies."""
         self.exchanges: dict[str, Exchange] = {}
+        self.unused_exchanges: set[str] = set()
+        """The auto-delete exchanges whose removal is postponed. A new binding cancels it."""
         self.queues: dict[str, QueueInfo] = {}
         self.delay_queues: dict[str, QueueInfo] = {}
         """The hidden queues that hold the messages of delayed exchanges, by exchange name."""
@@ -148,6 +150,7 @@ class VHost:
             if (exchange := self.exchanges.pop(name, None)) is None:
                 continue
             removed.append(exchange)
+            self.unused_exchanges.discard(name)
             self._resource_bytes -= measure_resource(exchange)
             incoming = list(self._by_target.get((ResourceKind.EXCHANGE, name), {}).values())
             # A binding from the exchange to itself is both outgoing and incoming.
@@ -208,6 +211,7 @@ class VHost:
         if key in self._bindings:
             return False
         self._bindings[key] = binding
+        self.unused_exchanges.discard(binding.source)
         self._resource_bytes += (size := measure_resource(binding))
         self._by_source.setdefault(binding.source, {})[key] = binding
         self._by_target.setdefault(binding.target, {})[key] = binding
@@ -231,13 +235,18 @@ class VHost:
 
     def _find_unused(self, sources: Iterable[str]) -> list[str]:
         """Return the auto-delete exchanges in ``sources`` that have no bindings left, and fit in the budget."""
-        return [
+        unused = [
             source
             for source in dict.fromkeys(sources)
             if source not in self._by_source
             and source in self.exchanges
             and self.exchanges[source].auto_delete
-            and self._cascade.admit(self.exchanges[source], self.bindings_to((ResourceKind.EXCHANGE, source)))
+        ]
+        self.unused_exchanges.update(unused)
+        return [
+            name
+            for name in unused
+            if self._cascade.admit(self.exchanges[name], self.bindings_to((ResourceKind.EXCHANGE, name)))
         ]
 
     def _remove_unused(self, sources: Iterable[str]) -> list[Definition]:

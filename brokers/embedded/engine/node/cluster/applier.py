@@ -131,7 +131,8 @@ class Applier:
         elif isinstance(event, events.VHostCreated):
             self._ensure_system_exchanges(event.name)
         elif isinstance(event, events.ExchangeUnused) and self._replication.multi.is_leader(METADATA_GROUP):
-            command = commands.delete_exchange(event.vhost, event.name, if_unused=True)
+            # After a restart, the event can be old, and the name can belong to a new exchange.
+            command = commands.finish_auto_delete(event.vhost, event.name)
             self._service.submit(command, lambda result: None, self._scheduler.now())
 
     def _ensure_system_exchanges(self, vhost: str) -> None:

@@ -300,6 +300,8 @@ class NodeBroker:
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         release = partial(self.subscriptions.release, channel, consumers)
         if channel.connection.is_released and len(consumers) > MAX_PROMPT_RELEASES:
+            for consumer in consumers:
+                consumer.needs_delivery_check = True  # The closed channel then leaves deliveries unsettled.
             self.slice.run(release, vhost=channel.connection.vhost)
         else:
             release()

@@ -98,7 +98,7 @@ def delete_exchange(state: MetadataState, command: Command) -> tuple[object, lis
     """Delete the exchange if it exists. Rejected (406) if ``if_unused`` is set and it has bindings."""
     vhost, name = state.vhost(get_str(command, "vhost")), get_str(command, "name")
     if_unused = get_bool(command, "if_unused")
-    if name not in vhost.exchanges:
+    if name not in (vhost.unused_exchanges if command.get("if_postponed") else vhost.exchanges):
         return {"deleted": False}, []
     if if_unused and vhost.bindings_from(name):
         raise errors.in_use(ResourceKind.EXCHANGE, name, vhost.name)
