@@ -28,7 +28,7 @@ EVICTION_FACTOR: Final = 32
 DELIVERY_COPIES: Final = 3
 """A large delivery waits until its virtual host has room for this many."""
 MIN_WAITING_BYTES: Final = 2 << 20
-"""It does not wait if the connections have less memory than this."""
+"""It does not wait if the clients have less than this to read."""
 UNLIMITED: Final = 1 << 60
 RESERVATION_CHECKS: Final = 10
 """About five seconds."""
@@ -85,6 +85,8 @@ class VhostUsage:
         self.name = name
         self.size = 0
         self.consumer_count = 0
+        self.output_size = 0
+        """The part of ``size`` that clients are reading. Only this part is freed by waiting."""
         self.shared_owners: dict[OwnerKind, Owner] = {}
         self._groups: dict[OwnerKind, OwnerGroup] = {}
 
@@ -108,9 +110,8 @@ class VhostUsage:
     @property
     def max_delivery_bytes(self) -> int:
         """The size above which a delivery waits until the connections have written their output."""
-        size = self.get_group("connection").size
         limit = self.room // DELIVERY_COPIES
-        return limit if size > max(limit, MIN_WAITING_BYTES) else UNLIMITED
+        return limit if self.output_size > max(limit, MIN_WAITING_BYTES) else UNLIMITED
 
     def get_group(self, kind: OwnerKind) -> OwnerGroup:
         group_kind: OwnerKind = "connection" if kind in BUFFER_KINDS else kind
@@ -188,6 +189,7 @@ class Owner:
         """The ID of the connection, or the Raft group of the queue."""
         self.size = 0
         self.reserved_size = 0
+        self.output_size = 0
         self.evict: Callable[[], bool] = _cannot_evict
         """Closes a connection or link, and resizes its owner. Returns False if it has shrunk without that."""
 
@@ -201,10 +203,18 @@ class Owner:
             self.group.owners[self] = None
         if size < self.reserved_size:
             self.end_reservation()
+        if size < self.output_size:
+            self.set_output_size(size)
         self.size = size
         self.group.size += delta
         self.usage.size += delta
         self.usage.account.used += delta
+
+    def set_output_size(self, size: int) -> None:
+        """Record how much of the owner's size its client is reading."""
+        size = min(size, self.size)
+        self.usage.output_size += size - self.output_size
+        self.output_size = size
 
     def resize_and_evict(self, size: int) -> None:
         """Resize a connection or link, and close the largest ones if it has grown too far. See ``evict``."""

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
+from brokers.embedded.engine.core.accounting import MIN_WAITING_BYTES
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.queue import deduplication
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.session import expiry_and_limits
 from brokers.embedded.engine.node import alarms
+from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from tests.unit.engine.amqp.recording import handshake, publish
@@ -192,6 +197,80 @@ def test_a_restricted_queue_delivers_no_new_messages_while_many_wait_for_a_retry
         await until(lambda: state.messages == 1010 - watermark)
         await client.call(m.QueueDeclare("q", passive=True))
         assert state.watermark == watermark < 1000
+
+    run(scenario)
+
+
+def test_a_new_message_with_a_higher_priority_does_not_stop_the_retries_of_a_restricted_queue(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry_and_limits, "MIN_HELD_RETRIES", 5)
+    monkeypatch.setattr(QueueState, "memory_bytes", lambda self: len(self.retries) * MIB)
+
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        arguments = {"x-max-priority": 9, "x-retry-attempts": 1, "x-retry-backoff": "1"}
+        await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
+        client.send(publish(1) * 10)
+        await client.call(*[m.BasicGet("q")] * 10)
+        client.send(publish(1) * 1000, publish(1, properties=BasicProperties(priority=9)))
+        await until(lambda: broker.messages("q") == 1011)
+        client.send(m.BasicNack(0, multiple=True, requeue=False))
+        await until(lambda: broker.node.queues.restrictions)
+        await client.call(m.BasicConsume("q", no_ack=True))
+        await until(lambda: not broker.messages("q"))
+
+    run(scenario)
+
+
+def test_large_messages_leave_a_full_queue_although_idle_channels_use_memory(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        idle, consumer, filler = await connect(broker), await connect(broker), await connect(broker)
+        idle.send(*(method_frame(number, m.ChannelOpen()) for number in range(2, 1500)))
+        await until(lambda: idle.socket.connection.owner.size > MIN_WAITING_BYTES)
+        await filler.call(m.QueueDeclare("q"))
+        await publish_until_blocked(filler, publish(1, bytes(500_000)))
+        await consumer.call(m.BasicConsume("q", no_ack=True))
+        await filler.expect(m.ConnectionUnblocked)
+        assert idle.socket.connection.is_running
+
+    run(scenario)
+
+
+def test_large_messages_wait_only_for_output_that_a_client_is_reading(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        reader, consumer, filler = await connect(broker), await connect(broker), await connect(broker)
+        await filler.call(m.QueueDeclare("q"))
+        await publish_until_blocked(filler, publish(1, bytes(500_000)))
+        monkeypatch.setattr("brokers.embedded.engine.core.amqp.connection.READ_GRACE_S", inf)
+        monkeypatch.setattr(reader, "get_write_buffer_size", lambda: MIN_WAITING_BYTES + 1)
+        reader.socket.flush()
+        await consumer.call(m.BasicConsume("q", no_ack=True), m.QueueDeclare("q", passive=True))
+        assert not consumer.socket.connection.counts.deliver
+        monkeypatch.setattr("brokers.embedded.engine.core.amqp.connection.READ_GRACE_S", 0)
+        reader.socket.flush()
+        await filler.expect(m.ConnectionUnblocked)
+
+    run(scenario)
+
+
+def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "SNAPSHOT_DELAY_S", 0)
+    monkeypatch.setattr(snapshots, "LOW_DISK_SNAPSHOT_DELAY_S", 0)
+
+    async def scenario(broker: Broker) -> None:
+        node, client = broker.node, await connect(broker)
+        await client.call(m.QueueDeclare("q", durable=True))
+        client.send(publish(1, BODY))
+        await client.expect(m.BasicAck)
+        await client.call(m.QueuePurge("q"))
+        state = node.queues.replicas[node.metadata.state.queue("/", "q").group].state
+        await until(lambda: not (state.messages or node.queues.unsnapshotted))
+        assert state.kept == 0
+        node.snapshots.check(node.scheduler.now(), is_disk_low=True)
+        assert state.kept == 1
 
     run(scenario)
 

@@ -324,12 +324,16 @@ class Connection:
         self.owner.resize(0)
         self.owner.evict = bool
 
+    @property
+    def has_read_recently(self) -> bool:
+        return self.now - self._drained_at < READ_GRACE_S
+
     def _evict(self) -> bool:
         charged_bytes, self._buffered_bytes = self.owner.size, self.count_buffered()
         self.owner.resize(self._measure())
         if self.owner.size < charged_bytes:
             return False  # A socket does not report that it has written its buffer.
-        is_reading = self.now - self._drained_at < READ_GRACE_S and 2 * self._buffered_bytes > charged_bytes
+        is_reading = self.has_read_recently and 2 * self._buffered_bytes > charged_bytes
         if is_reading and self.owner.group.size <= DELIVERY_COPIES * self.settings.max_message_size:
             return False  # The node has chosen to send these messages.
         error = errors.resource_error(

@@ -227,8 +227,11 @@ class ExpiryAndLimits:
 
     @property
     def holds_first_deliveries(self) -> bool:
-        """True if the messages that wait for a retry use too much memory, so no further ones may fail."""
-        return self.is_over_share and len(self._state.retries) > MIN_HELD_RETRIES
+        """True if the messages that wait for a retry use too much memory, so no further ones may fail.
+
+        Retries that are due do not count, because a new message with a higher priority can be ahead of them.
+        """
+        return self.is_over_share and self._dispatcher.parked.size > MIN_HELD_RETRIES
 
     def take_key_entry(self, now: int) -> bytes | None:
         """Return an entry that frees deduplication keys. Otherwise only publishes do, which are held back now."""

@@ -81,6 +81,11 @@ class Snapshots:
 
     def check(self, now: float, *, is_disk_low: bool = False) -> None:
         """Take the snapshots that are due, for one time slice. Called on every tick."""
+        if is_disk_low and not self._is_disk_low:
+            # Only a snapshot releases history, and an idle queue has no other reason for one.
+            for group, idle in self._queues.replicas.items():
+                if isinstance(idle, DurableReplica) and idle.state.retain_from is not None:
+                    self._queues.unsnapshotted.setdefault(group, now)
         self._is_disk_low = is_disk_low
         self._replication.release()
         self._continue_metadata_snapshot()
@@ -104,7 +109,9 @@ class Snapshots:
                     pending[group] = (
                         now  # A snapshot releases history, so it waits for the retention settings.
                     )
-                elif replica.wants_snapshot(now):
+                elif replica.wants_snapshot(now) or (
+                    is_disk_low and replica.state.retain_from is not None and not replica.holds
+                ):
                     with self._queues.fences.guard(group):
                         self._take_snapshot(replica, now)
                 if replica.holds or replica.has_unread_entries:

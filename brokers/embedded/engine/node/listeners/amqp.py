@@ -316,9 +316,10 @@ class AmqpSocket(asyncio.BufferedProtocol):
         if self._backlog and not self._is_writing_paused:
             self._write_backlog(transport)
         was_closed = connection.is_closed
-        connection.update_memory(
-            transport.get_write_buffer_size() + self._backlog_bytes + self._undecoded_bytes
-        )
+        unsent_bytes = transport.get_write_buffer_size() + self._backlog_bytes
+        connection.update_memory(unsent_bytes + self._undecoded_bytes)
+        if unsent_bytes or connection.owner.output_size:
+            connection.owner.set_output_size(unsent_bytes if connection.has_read_recently else 0)
         if connection.is_closed:
             if was_closed:
                 self._half_close(transport)

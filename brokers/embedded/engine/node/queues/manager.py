@@ -180,9 +180,9 @@ class Queues:
         self._awaiting_resume: set[int] = set()
         """Groups whose local leader waits for nodes to report the unacked messages of their consumers."""
         self._throttled_by_peer: dict[int, set[int]] = {}
+        """The local groups that have more to deliver, by backlogged peer."""
         self.max_delivery_bytes: dict[tuple[int, str], int] = {}
         """The peers' values of ``VhostUsage.max_delivery_bytes``, by node and virtual host."""
-        """The local groups that have more to deliver, by backlogged peer."""
         cluster.scheduler.add_work_source(self.has_work)
         cluster.scheduler.on_tick(
             Phase.QUEUES,
