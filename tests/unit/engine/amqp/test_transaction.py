@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
+import pytest
+
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.client import Outcome
@@ -169,3 +171,21 @@ def test_commit_waits_until_the_queue_has_committed_the_acks() -> None:
     [(_, close)] = client.methods()
     assert isinstance(close, m.ChannelClose)
     assert close.reply_code == 406
+
+
+@pytest.mark.parametrize(
+    ("methods", "outcome"),
+    [((m.BasicAck(10, True), m.TxCommit()), Outcome.ACK), ((m.BasicRecoverAsync(True),), Outcome.REQUEUE)],
+)
+def test_large_settlement_continues_in_later_slices(
+    methods: tuple[m.Method, ...], outcome: Outcome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.core.amqp.channel.MAX_SETTLED_PER_STEP", 3)
+    client = transactional_client()
+    consume_and_deliver(client, 10)
+    assert client.exchange(*methods, m.TxRollback()) == []
+    assert len(client.broker.settled()) == 3
+    while client.broker.slice.run_deferred():
+        pass
+    assert client.broker.settled() == [("c", position, outcome) for position in range(10)]
+    assert client.methods()[-1] == (1, m.TxRollbackOk())

@@ -30,7 +30,12 @@ from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.amqp.prefetch import SharedPrefetch
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.amqp.transaction import Transaction, TxPublish
-from brokers.embedded.engine.core.amqp.unacked import AckTimeoutMonitor, PositionGroups, Unacked
+from brokers.embedded.engine.core.amqp.unacked import (
+    MAX_SETTLED_PER_STEP,
+    AckTimeoutMonitor,
+    PositionGroups,
+    Unacked,
+)
 from brokers.embedded.engine.core.client import Outcome
 
 if TYPE_CHECKING:
@@ -405,23 +410,53 @@ class Channel:
         other queues accepted are not rolled back. It also gets False if an acknowledgment's queue has crashed.
         """
 
-        def published(is_success: bool) -> None:
-            if self.tx is not tx:
-                return  # the channel was closed in the meantime
-            if not is_success:
-                done(False)
-                return
-            queues: dict[Queue, None] = {}
-            for groups, outcome in tx.take_settlements(self.unacked):
-                self.settle(groups, outcome)
-                queues.update((consumer.queue, None) for consumer, _ in groups)
+        def settled(queues: dict[Queue, None]) -> None:
             tx.await_confirms(len(queues), partial(self.connection.call_isolated, done))
             for queue in queues:
                 queue.commit_settlements(lambda is_committed: tx.on_confirmed(1, not is_committed))
             tx.on_all_sent()
 
+        def published(is_success: bool) -> None:
+            if self.tx is not tx:
+                return  # the channel was closed in the meantime
+            if is_success:
+                self._settle_in_steps(_split_settlements(tx.take_settlements()), {}, settled)
+            else:
+                done(False)
+
         tx.await_confirms(len(tx.publishes), published)
         self._send_tx_publishes(tx)
+
+    def recover(self, tx: Transaction) -> None:
+        """Requeue the unacked deliveries that ``tx`` has not settled. Later input waits for it."""
+        finish = self.begin_wait()
+
+        def settled(queues: dict[Queue, None]) -> None:
+            finish()
+            self.resume()
+
+        steps = _split_settlements([(Outcome.REQUEUE, tx.list_unsettled(self.unacked))])
+        self._settle_in_steps(steps, {}, settled)
+
+    def _settle_in_steps(
+        self,
+        steps: Iterator[tuple[Outcome, list[int]]],
+        queues: dict[Queue, None],
+        done: Callable[[dict[Queue, None]], None],
+    ) -> None:
+        """Settle deliveries by their tags, and call ``done`` with their queues unless the channel closes first."""
+        if self.state is not ChannelState.OPEN:
+            return
+        count = 0
+        for outcome, tags in steps:
+            groups = self.unacked.take_by_tags(tags)
+            self.settle(groups, outcome)
+            queues.update((consumer.queue, None) for consumer, _ in groups)
+            count += len(tags)
+            if count >= MAX_SETTLED_PER_STEP:
+                self.connection.defer(partial(self._settle_in_steps, steps, queues, done))
+                return
+        done(queues)
 
     def _send_tx_publishes(self, tx: Transaction) -> None:
         time_slice = self.connection.broker.slice
@@ -595,3 +630,9 @@ class Channel:
         consumer.queue.settle(consumer, positions, outcome)
         if self.shared_prefetch.waiting:
             self.shared_prefetch.refill()
+
+
+def _split_settlements(settlements: list[tuple[Outcome, list[int]]]) -> Iterator[tuple[Outcome, list[int]]]:
+    for outcome, tags in settlements:
+        for start in range(0, len(tags), MAX_SETTLED_PER_STEP):
+            yield outcome, tags[start : start + MAX_SETTLED_PER_STEP]

@@ -320,7 +320,7 @@ def _recover(channel: Channel, method: m.BasicRecover | m.BasicRecoverAsync) -> 
     if channel.tx is None:
         _settle(channel, 0, True, Outcome.REQUEUE)
     else:
-        channel.settle(channel.tx.recover(channel.unacked), Outcome.REQUEUE)
+        channel.recover(channel.tx)
     if isinstance(method, m.BasicRecover):
         channel.send(m.BasicRecoverOk())
 

@@ -8,12 +8,12 @@ can therefore duplicate messages but not lose them.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 from brokers.embedded.engine.core.amqp.errors import unknown_delivery_tag
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
-from brokers.embedded.engine.core.amqp.unacked import PositionGroups, Unacked
+from brokers.embedded.engine.core.amqp.unacked import Unacked
 from brokers.embedded.engine.core.client import Outcome, Target
 
 
@@ -99,18 +99,18 @@ class Transaction:
         else:
             self._settlements.append((outcome, tags))
 
-    def recover(self, unacked: Unacked) -> PositionGroups:
-        """Remove and return the unacked deliveries that this transaction has not settled."""
-        return unacked.take_by_tags([tag for tag in unacked if tag not in self._tags])
+    def list_unsettled(self, unacked: Unacked) -> list[int]:
+        """Return the tags of the unacked deliveries that this transaction has not settled."""
+        return [tag for tag in unacked if tag not in self._tags]
 
-    def take_settlements(self, unacked: Unacked) -> Iterable[tuple[PositionGroups, Outcome]]:
+    def take_settlements(self) -> list[tuple[Outcome, list[int]]]:
         """Remove and return the buffered acks, nacks and rejects in order.
 
         Call this once all publishes are confirmed.
         """
         pending, self._settlements = self._settlements, []
         self._tags.clear()
-        return [(unacked.take_by_tags(tags), outcome) for outcome, tags in pending]
+        return pending
 
     def rollback(self) -> int:
         """Discard all buffered operations, and return the accounted size of the publishes."""
