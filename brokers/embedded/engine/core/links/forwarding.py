@@ -10,7 +10,6 @@ from math import inf
 from typing import Final
 
 from brokers.embedded.engine.core.amqp.errors import unknown_delivery_tag
-from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.links.frames import Message
 
 DELAY_FIELD: Final = b"\7x-delay"
@@ -22,8 +21,13 @@ SERIAL_AFTER_NACK_S: Final = 30.0
 """The window stays at 1 for this long after a nack."""
 RETRY_DELAYS_S: Final = (0.01, 1.0)
 """The first and the longest delay before a refused message is published again."""
-FANOUT_RETRY_DELAYS_S: Final = (1.0, 60.0)
-"""The delays after a nack from a named exchange, whose other queues get a duplicate with each attempt."""
+FAILURE_RETRY_DELAYS_S: Final = (0.1, 60.0)
+"""The delays after a connection has failed during a publish, which is how brokers refuse an invalid message."""
+FANOUT_RETRY_DELAYS_S: Final = (1.0, 2.0**16)
+"""The delays if each attempt may leave a duplicate in some of an exchange's queues.
+
+Instead of the longest one, the link waits for a restart. That limits the duplicates to 16, within 18 hours.
+"""
 
 
 class ForwardingWindow:
@@ -37,14 +41,18 @@ class ForwardingWindow:
         self.forwarded = 0
         self.refusal = ""
         """Why the destination has refused the oldest message. Empty once it has accepted a retry."""
+        self.has_failed_publish = False
+        """True if the connection has failed during a publish, and the destination has answered none since."""
+        self.problem = ""
+        """Why a delivery cannot be published at all. It and all later ones stay in ``unacked``."""
         self.retry_at = -inf
         self.is_ordered = False
-        """True if the destination lets no publish overtake a rejected one (see ``node.queues.ordered``)."""
+        """True if the destination keeps the order and stores no retry twice (see ``node.queues.ordered``)."""
         self.in_flight: dict[int, Message] = {}
         """The unconfirmed publishes by sequence number."""
         self._waiting: deque[Message] = deque()
         self._refused: list[Message] = []
-        self._sequence = self._confirm_streak = 0
+        self._sequence = self._confirm_streak = self._held_count = 0
         self._retry_delay_s = 0.0
         self._serial_until = -inf
         self._awaits_source = False
@@ -52,13 +60,20 @@ class ForwardingWindow:
 
     @property
     def is_idle(self) -> bool:
-        return not (self._waiting or self.in_flight)
+        return not (self._waiting or self.in_flight or (self.problem and self.unacked))
 
     def on_delivery(self, message: Message) -> None:
         """Queue a message for publishing. If it ``is_done`` already, it is only acknowledged."""
         self.unacked.append(message)
         self.unacked_bytes += len(message.header) + len(message.body)
-        if not message.is_done:
+        if message.problem and not self.problem:
+            self.problem = (
+                f"cannot forward a message for {message.describe_target()}: {message.problem}; "
+                "pause the link, remove the message from the source, and resume the link"
+            )
+        if self.problem:
+            self._held_count += 1
+        elif not message.is_done:
             self._waiting.append(message)
 
     def take_publishes(self, now: float, max_unacked: float = inf) -> list[Message]:
@@ -69,7 +84,7 @@ class ForwardingWindow:
             self._confirm_streak = 0
         window = 1 + self._confirm_streak // CONFIRMS_PER_WINDOW_STEP if self._uses_confirms else MAX_WINDOW
         count = min(window, MAX_WINDOW) - len(self.in_flight)
-        allowance = max_unacked - len(self.unacked) + len(self._waiting)
+        allowance = max_unacked - len(self.unacked) + len(self._waiting) + self._held_count
         self._awaits_source = allowance <= 0
         count = int(min(count, len(self._waiting), allowance))
         messages = [self._waiting.popleft() for _ in range(count)]
@@ -93,7 +108,7 @@ class ForwardingWindow:
         """Handle the destination's ack or nack. Raise ``AmqpError`` if it is for a future publish."""
         if sequence > self._sequence:
             raise unknown_delivery_tag(sequence)
-        last = sequence or self._sequence
+        last, self.has_failed_publish = sequence or self._sequence, False
         for number in [n for n in self.in_flight if n <= last] if is_multiple else [sequence]:
             if (message := self.in_flight.pop(number, None)) is None:
                 continue
@@ -101,7 +116,7 @@ class ForwardingWindow:
                 message.is_done = True
                 self.forwarded += 1
                 self._confirm_streak += 1
-                if self.refusal and not self._refused:
+                if self._retry_delay_s and not self._refused:
                     self.refusal, self._retry_delay_s = "", 0.0
             else:
                 if not self._refused:
@@ -111,19 +126,25 @@ class ForwardingWindow:
             self._queue_retries()
 
     def _back_off(self, message: Message, now: float, *, is_nack: bool) -> None:
-        exchange, key = split_route(message.route)
-        target = f"exchange {exchange!r} with routing key {key!r}" if exchange else f"queue {key!r}"
+        has_exchange, target = message.route[0] > 0, message.describe_target()
         # RabbitMQ also returns a message that a delayed exchange has stored.
-        may_duplicate = is_nack or (DELAY_FIELD in message.header and not self.is_ordered)
-        first_s, max_s = FANOUT_RETRY_DELAYS_S if may_duplicate and exchange else RETRY_DELAYS_S
-        self._retry_delay_s = min(max_s, max(first_s, 2 * self._retry_delay_s))
-        self.retry_at = now + self._retry_delay_s
+        may_duplicate = has_exchange and not self.is_ordered and (is_nack or DELAY_FIELD in message.header)
+        self._delay_retry(now, *(FANOUT_RETRY_DELAYS_S if may_duplicate else RETRY_DELAYS_S))
         if is_nack:
             self._serial_until = self.retry_at + SERIAL_AFTER_NACK_S
             self.refusal = f"the destination rejected a message for {target}: a queue is full or unavailable"
         else:
-            remedy = "add a binding" if exchange else "declare the queue"
+            remedy = "add a binding" if has_exchange else "declare the queue"
             self.refusal = f"a message for {target} is unroutable at the destination; {remedy}"
+        if self._retry_delay_s == FANOUT_RETRY_DELAYS_S[1]:
+            self.retry_at = inf
+            self.refusal += "; retries have stopped, because each can add a duplicate; restart the link"
+        elif may_duplicate:
+            self.refusal += "; each retry waits twice as long, because it can add a duplicate"
+
+    def _delay_retry(self, now: float, first_s: float, max_s: float) -> None:
+        self._retry_delay_s = min(max_s, max(first_s, 2 * self._retry_delay_s))
+        self.retry_at = now + self._retry_delay_s
 
     def _queue_retries(self) -> None:
         for message in sorted(self._refused, key=lambda refused: -refused.tag):
@@ -132,6 +153,11 @@ class ForwardingWindow:
         self._refused, self._confirm_streak = [], 0
         if not self.unacked:
             self.on_source_lost()
+
+    def on_publish_failed(self, now: float) -> None:
+        """Back off, because the destination may have closed the connection on a message that is ``in_flight``."""
+        self.refusal, self.has_failed_publish = "", True
+        self._delay_retry(now, *FAILURE_RETRY_DELAYS_S)
 
     def on_destination_lost(self) -> None:
         """Prepare to publish the unconfirmed messages again on a new connection."""
@@ -147,7 +173,7 @@ class ForwardingWindow:
         waiting link, for example with a consumer timeout, would otherwise reach its delivery limit.
         """
         self.unacked.clear()
-        self.unacked_bytes = 0
+        self.unacked_bytes = self._held_count = 0
         needs_probe = self._waiting and not (self.in_flight or self._awaits_source)
         self._waiting = deque([self._waiting[0]] if needs_probe else [])
         self._awaits_source = False
@@ -157,6 +183,7 @@ class ForwardingWindow:
         self._waiting.clear()
         self._refused.clear()
         self.in_flight.clear()
+        self.has_failed_publish = False
         self.on_source_lost()
 
     def take_done(self, max_count: float = inf) -> list[Message]:

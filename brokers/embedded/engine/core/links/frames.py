@@ -1,4 +1,8 @@
-"""Parses the frames that a link receives from a broker, and encodes its publishes. The broker is not trusted."""
+"""Parses the frames that a link receives from a broker, and encodes its publishes. The broker is not trusted.
+
+Only a violation of the framing is an error. The content of a message never is: closing the connection would cost
+every prefetched message a delivery attempt. The destination decides whether the properties are valid.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,10 @@ from typing import Final
 from brokers.embedded.engine.core.amqp import constants as c
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.assembly import PUBLISH
-from brokers.embedded.engine.core.amqp.errors import error, frame_error, syntax_error, unexpected_frame
+from brokers.embedded.engine.core.amqp.errors import frame_error, syntax_error, unexpected_frame
 from brokers.embedded.engine.core.amqp.frames import FRAME, content_frames
-from brokers.embedded.engine.core.amqp.properties import body_size, check_header
-from brokers.embedded.engine.core.amqp.routes import check_route, join_route
+from brokers.embedded.engine.core.amqp.properties import HEADER, body_size
+from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 
 MESSAGE_CHANNEL: Final = 1
 """The only channel of a link's connection that carries messages."""
@@ -36,6 +40,12 @@ class Message:
     is_returned: bool = False
     is_done: bool = False
     """True once the message may be acknowledged to the source."""
+    problem: str = ""
+    """Why the message cannot be forwarded. Its content may then be incomplete."""
+
+    def describe_target(self) -> str:
+        exchange, key = split_route(self.route)
+        return f"exchange {exchange!r} with routing key {key!r}" if exchange else f"queue {key!r}"
 
     def encode_publish(self, frame_max: int) -> list[bytes | memoryview]:
         method = _PUBLISH + self.route + (b"\1" if self.is_mandatory else b"\0")
@@ -51,31 +61,36 @@ class FrameReader:
         self._rest = b""
         self._message: Message | None = None
         self._body = bytearray()
-        self._body_bytes = 0
-        self._checked_route = join_route("", "")
-        self._checked_header: bytes | None = None
+        self._body_bytes = self._missing_bytes = 0
+        self._skipped_bytes = 0
+        """The part of an oversized frame that has yet to arrive."""
 
     @property
     def pending_bytes(self) -> int:
         """The size of the message or frame that is partly received, once it is complete."""
-        return self._body_bytes if self._message is not None and self._message.header else len(self._rest)
+        message = self._message
+        return self._body_bytes if message and message.header and not message.problem else len(self._rest)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, m.Method | Message]]:
         """Yield each item that ``data`` completes, with its channel. Raise ``AmqpError`` for invalid input."""
-        data, position = self._rest + data, 0
+        data, position = self._rest + data, self._skipped_bytes
         length, unpack = len(data), FRAME.unpack_from
         while position + 7 <= length:
             kind, channel, size = unpack(data, position)
             end = position + 7 + size
-            if size > 2 * FRAME_MAX and self._message is not None:
-                raise error(c.Reply.CONTENT_TOO_LARGE, f"a message has a frame of {size} bytes")
-            # The text quotes no input, so that a link cannot be used to read from other services.
-            if size > 2 * FRAME_MAX or (end < length and data[end] != c.FRAME_END):
-                raise frame_error("the peer does not speak AMQP 0-9-1; check the port and the use of TLS")
-            if end >= length:
-                break
-            payload, position = data[position + 7 : end], end + 1
             message = self._message
+            if size > 2 * FRAME_MAX and message is not None and kind == c.FRAME_HEADER:
+                # A header cannot be split into frames, so brokers exceed the negotiated size for it.
+                message.problem = f"its properties have {size} bytes, and the limit is {2 * FRAME_MAX}"
+                payload_end = position + 7 + HEADER.size
+            elif size > 2 * FRAME_MAX or (end < length and data[end] != c.FRAME_END):
+                # The text quotes no input, so that a link cannot be used to read from other services.
+                raise frame_error("the peer does not speak AMQP 0-9-1; check the port and the use of TLS")
+            else:
+                payload_end = end
+            if payload_end >= length:
+                break
+            payload, position = data[position + 7 : payload_end], end + 1
             if message is not None and channel == MESSAGE_CHANNEL:
                 if self._add_content(message, kind, payload):
                     self._message = None
@@ -89,14 +104,14 @@ class FrameReader:
                 self._message = Message(0, False, join_route(method.exchange, method.routing_key))
             else:
                 yield channel, method
-        self._rest = data[position:]
+        self._rest, self._skipped_bytes = data[position:], max(0, position - length)
 
     def _parse_delivery(self, payload: bytes) -> Message:
         start = 5 + int.from_bytes(payload[4:5])
         route = payload[start + 9 :]
-        if route != self._checked_route:
-            check_route(route)
-            self._checked_route = route
+        key_start = 2 + int.from_bytes(route[:1])
+        if key_start > len(route) or key_start + route[key_start - 1] != len(route):
+            raise syntax_error("malformed exchange or routing key in basic.deliver")
         return Message(int.from_bytes(payload[start : start + 8]), payload[start + 8] == 1, route)
 
     def _add_content(self, message: Message, kind: int, payload: bytes) -> bool:
@@ -104,22 +119,18 @@ class FrameReader:
         if kind != (c.FRAME_BODY if message.header else c.FRAME_HEADER):
             raise unexpected_frame(f"frame of type {kind} within a message")
         if not message.header:
-            if payload != self._checked_header:
-                check_header(payload)
-                self._checked_header, self._body_bytes = payload, body_size(payload)
-                if self._body_bytes > self._max_message_bytes:
-                    raise error(
-                        c.Reply.CONTENT_TOO_LARGE,
-                        f"message size {self._body_bytes} exceeds {self._max_message_bytes} bytes",
-                    )
             message.header = payload
-            return not self._body_bytes
-        if len(payload) != self._body_bytes or self._body:
+            self._body_bytes = self._missing_bytes = size = body_size(payload)
+            if size > self._max_message_bytes:
+                message.problem = f"its body has {size} bytes, and the limit is {self._max_message_bytes}"
+            return not size
+        self._missing_bytes -= len(payload)
+        if self._missing_bytes < 0:
+            raise syntax_error("content body is longer than the size in its header")
+        if len(payload) == self._body_bytes:
+            message.body = payload
+        elif not message.problem:
             self._body += payload
-            if len(self._body) < self._body_bytes:
-                return False
-            payload, self._body = bytes(self._body), bytearray()
-            if len(payload) > self._body_bytes:
-                raise syntax_error("content body is longer than the size in its header")
-        message.body = payload
-        return True
+            if not self._missing_bytes:
+                message.body, self._body = bytes(self._body), bytearray()
+        return not self._missing_bytes

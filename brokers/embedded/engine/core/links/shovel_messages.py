@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     property_offset,
 )
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
-from brokers.embedded.engine.core.amqp.table import encode_table, raw_fields
+from brokers.embedded.engine.core.amqp.table import encode_table
 from brokers.embedded.engine.core.links.definitions import ShovelDefinition
 from brokers.embedded.engine.core.links.frames import Message
 from brokers.embedded.engine.core.links.hops import prepend_hop
@@ -62,11 +62,11 @@ class ShovelRewriter:
         if fields:
             header = rewrite_header(header, fields)
         if shovel.dest_publish_properties:
+            # The headers are copied as bytes: decoding can fail, and loses the width of numbers.
+            table = b""
+            if start := property_offset(header, HEADERS):
+                end = start + 4 + int.from_bytes(header[start : start + 4])
+                header, table = header[:start] + bytes(4) + header[end:], header[start + 4 : end]
             properties = replace(decode_properties(header), headers=None, **shovel.dest_publish_properties)
-            # The headers are copied as bytes, because decoding loses the width of numbers.
-            offset = property_offset(header, HEADERS)
-            table = (
-                b"".join(header[start:end] for _, start, end in raw_fields(header, offset)) if offset else b""
-            )
             header = rewrite_header(encode_header(properties, len(message.body)), {"": table})
         message.header = header

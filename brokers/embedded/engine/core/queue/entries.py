@@ -56,6 +56,8 @@ ZERO_COPY_BYTES: Final = 1 << 20
 """Data larger than this is passed as a memoryview, because copying it would be too slow."""
 BATCH_OFFSET: Final = _STAMP_HEADER.size
 TABLE_OFFSET: Final = _STAMP_HEADER.size + _BATCH_HEADER.size
+RETRY_FLAG: Final = 0x0001
+"""Set in ``PublishHead.flags`` for a message that the queue has rejected before. It is not dead-lettered again."""
 HIGH_PRIORITY_FLAG: Final = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
 

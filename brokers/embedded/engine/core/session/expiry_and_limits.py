@@ -302,7 +302,9 @@ class ExpiryAndLimits:
         self._unapplied_publishes.pop(index, None)
         if isinstance(result, Enqueued):
             if result.rejected and self._dead_letters_rejected_publishes:
-                self._rejected_batches.append((self._read(index), result.size))
+                messages = self._read(index)
+                if not messages.flags & entries.RETRY_FLAG:
+                    self._rejected_batches.append((messages, result.size))
         elif isinstance(result, DeadLettersPending):
             self._dispatcher.on_committed(result.runs)
             self._pending_dead_letters.extend(result.positions)

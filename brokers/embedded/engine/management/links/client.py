@@ -11,12 +11,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.constants import (
-    FRAME_MIN_SIZE,
-    MAX_MESSAGE_BYTES,
-    PROTOCOL_HEADER,
-    Reply,
-)
+from brokers.embedded.engine.core.amqp.constants import FRAME_MIN_SIZE, MAX_MESSAGE_BYTES, PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
@@ -120,8 +115,7 @@ class Client:
             try:
                 await work()
             except Exception as error:
-                is_too_large = isinstance(error, AmqpError) and error.code == Reply.CONTENT_TOO_LARGE
-                self.may_reconnect = not (is_too_large or isinstance(error, PermanentLinkError))
+                self.may_reconnect = not isinstance(error, PermanentLinkError)
                 self.abort(describe_error(error))
 
         if not self.error:

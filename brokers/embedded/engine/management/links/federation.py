@@ -129,10 +129,8 @@ def _build_spec(
 
 
 class _FederationLink(Link):
-    def on_delivery(self, message: Message) -> None:
-        if not self.spec.definition.trust_user_id:
-            message.header = remove_user_id(message.header)
-        super().on_delivery(message)
+    def _prepare_header(self, message: Message) -> bytes:
+        return message.header if self.spec.definition.trust_user_id else remove_user_id(message.header)
 
     async def _subscribe(self, source: Client, queue: str, arguments: Table) -> None:
         upstream: UpstreamDefinition = self.spec.definition
@@ -205,7 +203,9 @@ class FederatedExchangeLink(_FederationLink):
         return merged
 
     def transform(self, message: Message) -> bool:
-        if (header := self._hop.forward_header(message.header, message.is_redelivered)) is None:
+        if (
+            header := self._hop.forward_header(self._prepare_header(message), message.is_redelivered)
+        ) is None:
             return False
         message.route = join_route(self._hop.downstream.exchange, split_route(message.route)[1])
         # A copy is unroutable only if its binding was removed, so no queue is waiting for it.
@@ -288,7 +288,7 @@ class FederatedQueueLink(_FederationLink):
     def transform(self, message: Message) -> bool:
         source, route = self.row.source, split_route(message.route)
         message.header = record_queue_hop(
-            message.header, source.uri, source.queue or "", route, message.is_redelivered
+            self._prepare_header(message), source.uri, source.queue or "", route, message.is_redelivered
         )
         message.route = join_route(DEFAULT_EXCHANGE, self.row.destination.queue or "")
         return True

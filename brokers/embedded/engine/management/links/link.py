@@ -38,6 +38,8 @@ STOP_TIMEOUT_S: Final = 2.0
 """The time for each step of a graceful stop."""
 CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
+FIRST_DELIVERY_S: Final = 2.0
+"""A source that fails this soon after the subscription may have failed on its first message."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -88,8 +90,9 @@ class Link(ABC):
         self._has_redelivery = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
-        self._safe_prefetch = MAX_PREFETCH
-        """Lower while the source keeps failing, which costs each prefetched message a delivery attempt."""
+        self._subscribed_at = -inf
+        self.safe_prefetch = MAX_PREFETCH
+        """Lower after repeated failures or restarts, which cost each prefetched message a delivery attempt."""
 
     # -- hooks ----------------------------------------------------------------------------------------
 
@@ -102,7 +105,10 @@ class Link(ABC):
 
     @abstractmethod
     def transform(self, message: Message) -> bool:
-        """Edit a delivery's ``route``, ``header`` and ``is_mandatory``. Return False to drop it."""
+        """Edit a delivery's ``route``, ``header`` and ``is_mandatory``. Return False to drop it.
+
+        The header is not validated. After any exception, the link holds the message.
+        """
 
     async def prepare_destination(self, destination: Client) -> None:  # noqa: B027  It is optional.
         """Set up a new destination connection."""
@@ -111,7 +117,11 @@ class Link(ABC):
         """Delete the link's own resources after it was deleted and has stopped. See ``call_source``."""
 
     def on_delivery(self, message: Message) -> None:
-        message.is_done = not self.transform(message)
+        if not (message.problem or self.forwarder.problem):
+            try:
+                message.is_done = not self.transform(message)
+            except Exception as error:
+                message.problem = f"its route or properties cannot be edited ({error!r:.200})"
         self.forwarder.on_delivery(message)
 
     def can_publish(self, destination: Client) -> bool:
@@ -145,9 +155,10 @@ class Link(ABC):
         prefetch = min(prefetch or MAX_PREFETCH, MAX_PREFETCH)
         # A stream has no delivery limit, and a second consumer would repeat its messages.
         is_safe = self._delivered >= prefetch or OFFSET_ARGUMENT in arguments
-        self._max_unacked = prefetch if is_safe else min(prefetch, self._safe_prefetch)
+        self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
+        self._subscribed_at = time.monotonic()
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
@@ -299,16 +310,23 @@ class Link(ABC):
         self.forwarder.is_ordered = client.is_mqconsole
         self.destination, client.on_progress = client, self.pump
         self.row = replace(self.row, destination=replace(self.row.destination, uri=client.uri))
-        self._errors.pop("destination", None)
         try:
             self.pump()
             await client.wait_for_failure()
+        except LinkError as error:
+            if (oldest := next(iter(self.forwarder.in_flight.values()), None)) is None:
+                raise
+            self.forwarder.on_publish_failed(time.monotonic())
+            raise LinkError(f"{error}; holding a message for {oldest.describe_target()}") from error
         finally:
             self.destination = None
             self.forwarder.on_destination_lost()
 
     async def _consume_from(self, uri: AmqpUri) -> None:
-        await self.wait_until(lambda: self.destination and self.forwarder.is_idle and self._may_connect())
+        forwarder = self.forwarder
+        await self.wait_until(
+            lambda: self.destination and forwarder.is_idle and not forwarder.problem and self._may_connect()
+        )
         client = await self._connect("source", uri)
         client.on_message, client.on_progress = self._on_message, self.pump
         self.row = replace(self.row, source=replace(self.row.source, uri=client.uri))
@@ -323,13 +341,15 @@ class Link(ABC):
             self.update_status()
             await client.wait_for_failure()
         finally:
-            self.source = self.consumer_tag = None
             if self._delivered:
-                handled = self._delivered - len(self.forwarder.unacked)
-                self._safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
+                handled = self._delivered - len(forwarder.unacked)
+                self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
+            elif not self.is_stopping and time.monotonic() - self._subscribed_at < FIRST_DELIVERY_S:
+                self.safe_prefetch = 1
+            self.source = self.consumer_tag = None
             self._uncommitted_acks, self._delivered, self._has_redelivery = 0, 0, False
             self.row = replace(self.row, backlog=None)
-            self.forwarder.on_source_lost()
+            forwarder.on_source_lost()
 
     async def _run_commit_loop(self, source: Client) -> None:
         while True:
@@ -406,7 +426,7 @@ class Link(ABC):
                 reader.may_read.set()
         if self._timer is not None:
             self._timer.cancel()
-        if now < forwarder.retry_at:
+        if now < forwarder.retry_at < inf:
             self._timer = asyncio.get_running_loop().call_later(forwarder.retry_at - now + 0.001, self.pump)
 
     def _evict(self) -> bool:
@@ -422,6 +442,8 @@ class Link(ABC):
         if self.is_stopping:
             return
         before, forwarder, now = self.row, self.forwarder, time.monotonic()
+        if self.destination is not None and not forwarder.has_failed_publish:
+            self._errors.pop("destination", None)
         state, error = self._find_state(now)
         self.row = replace(before, forwarded=forwarder.forwarded, unacked=len(forwarder.unacked), state=state)
         if now - self._measured_at >= POLL_INTERVAL_S:
@@ -451,8 +473,8 @@ class Link(ABC):
                 return "blocked", f"the destination has confirmed no message for {CONFIRM_OVERDUE_S:g} s"
         if any(client.is_awaiting_memory and not client.error for client in self._clients.values()):
             return "blocked", "the next message is larger than the link's share of this node's memory"
-        if self._errors:
-            return "error", self._errors.get("destination") or self._errors["source"]
+        if error := self._errors.get("destination") or self.forwarder.problem or self._errors.get("source"):
+            return "error", error
         if not self.host.is_active():
             return "blocked", "the link's node has no quorum, or its site is not active"
         return "running" if self.source and self.destination else "starting", ""

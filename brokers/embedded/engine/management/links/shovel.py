@@ -226,7 +226,7 @@ class Shovel(Link):
 
         while (remaining := self.checkpoint.get("remaining")) != 0:
             self.row = replace(self.row, remaining=remaining)
-            await self.wait_until(lambda: unacked)
+            await self.wait_until(lambda: unacked and not unacked[0].problem)
             if self._is_stream and "offset" not in self.checkpoint:
                 # Starting at "next" again would skip messages after a failure.
                 await self._update(offset=_read_offset(unacked[0]))

@@ -143,9 +143,10 @@ class LinkSupervisor(LinkHost):
         # Even the holder commits: its earlier claim may have timed out before all nodes knew of it.
         await self.commit(commands.assign_link(*key, holder, self.local.boot))
         if (spec := (await self.find_specs()).get(key)) is not None and not self.local.draining:
-            self._links[key] = spec.link_type(self, spec)
-            self._links[key].start()
-            self._stopped.pop(key, None)
+            self._links[key] = link = spec.link_type(self, spec)
+            if (previous := self._stopped.pop(key, None)) is not None:
+                link.safe_prefetch = previous.safe_prefetch
+            link.start()
 
     async def stop(self) -> None:
         """Stop the links of a node that is shutting down. Other nodes claim them when it has disconnected."""

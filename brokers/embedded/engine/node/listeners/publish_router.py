@@ -28,7 +28,12 @@ from brokers.embedded.engine.node.listeners.direct_reply_to import (
     is_reachable_from,
 )
 from brokers.embedded.engine.node.listeners.firehose import Firehose
-from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES, OrderedChannels, OrderedTarget
+from brokers.embedded.engine.node.queues.ordered import (
+    ORDERED_PUBLISHES,
+    REJECTION_POOL_BYTES,
+    OrderedChannels,
+    OrderedTarget,
+)
 from brokers.embedded.engine.node.queues.targets import (
     ComputedTarget,
     ConfirmAggregator,
@@ -72,6 +77,7 @@ class PublishRouter:
         self._traffic = traffic
         self._generation = 0
         self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
+        self._rejection_pool = queues.memory.add_pool(REJECTION_POOL_BYTES)
         self._connections_with_cache: set[ClientConnection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
         self._aggregators: dict[ClientChannel, ConfirmAggregator] = {}
@@ -97,12 +103,13 @@ class PublishRouter:
 
     def forget_channel(self, channel: ClientChannel) -> None:
         self._aggregators.pop(channel, None)
-        if channel.connection in self._ordered:
-            self._ordered[channel.connection].pop(channel, None)
+        if (state := self._ordered.get(channel.connection, {}).pop(channel, None)) is not None:
+            state.forget_rejections()
 
     def forget_connection(self, connection: ClientConnection) -> None:
         self._connections_with_cache.discard(connection)
-        self._ordered.pop(connection, None)
+        for state in self._ordered.pop(connection, {}).values():
+            state.forget_rejections()
         self._route_pool.release(connection.routes.clear)
         self._traffic.on_connection_closed(connection)
 
@@ -229,17 +236,19 @@ class PublishRouter:
                 else FanoutTarget(links, self._aggregator_for, self._admit, flow, unique_keys)
             )
             if ORDERED_PUBLISHES in connection.client_properties and self._needs_ordering(connection, queues):
-                channels = self._ordered[connection]
-                target = OrderedTarget(target, links, channels, self._aggregator_for, self._admit, flow)
+                channels, pool = self._ordered[connection], self._rejection_pool
+                target = OrderedTarget(target, links, channels, self._aggregator_for, self._admit, flow, pool)
         else:
             target = UnroutableTarget(flow)
         return self._firehose.target(target, queues) if vhost.tracing else target
 
     def _needs_ordering(self, connection: ClientConnection, queues: Sequence[QueueInfo]) -> bool:
-        """Return whether the connection has ever had a route to a queue that may reject publishes."""
+        """Return whether the connection has ever had a route on which a retry could be reordered or copied."""
         for queue in queues:
             settings = self._queues.current_settings(queue.group)
-            if connection not in self._ordered and (settings is None or settings.rejects_publishes):
+            # Any queue rejects publishes while it is fenced.
+            is_at_risk = len(queues) > 1 or settings is None or settings.rejects_publishes
+            if is_at_risk and connection not in self._ordered:
                 self._ordered[connection] = {}
                 connection.routes.clear()  # A cached route would bypass the messages that are held back.
         return connection in self._ordered

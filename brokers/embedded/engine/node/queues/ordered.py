@@ -1,7 +1,8 @@
-"""Keeps the publishes of a shovel or federation link in order when a full queue rejects some (decision 0132).
+"""Lets a link retry rejected publishes without reordering or multiplying them (decision 0132).
 
 A client asks for this with a client property. After a queue has rejected one of a channel's publishes, all later
-ones are rejected too, until the client repeats ``confirm.select``.
+ones are rejected too, until the client repeats ``confirm.select``. The client then publishes them again, in order,
+and each goes only to the queues that have not stored it.
 """
 
 from __future__ import annotations
@@ -12,19 +13,71 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from brokers.embedded.engine.core.client import ClientChannel, Target
+from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.routing.traffic import PublishFlow
 from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.node.queues.targets import BackpressureCheck, ConfirmAggregator
+from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, BackpressureCheck, ConfirmAggregator
 
 ORDERED_PUBLISHES: Final = "mqconsole.ordered_publishes"
 HELD_MESSAGE_OVERHEAD_BYTES: Final = 512
+REJECTION_POOL_BYTES: Final = 32 << 20
+"""Size of the records of rejected publishes on all channels. A forgotten one costs one duplicate."""
+MAX_REJECTIONS: Final = 1000
+"""The records for one channel. A link has no more unconfirmed publishes."""
 
 
 @dataclass(slots=True)
+class Attempt:
+    """The outcome of one publish. Queues are identified by their Raft groups."""
+
+    content_hash: int
+    unanswered_count: int
+    stored: list[int]
+    rejected: list[int] = field(default_factory=list)
+
+    @property
+    def size(self) -> int:
+        return HELD_MESSAGE_OVERHEAD_BYTES + REFERENCE_BYTES * (len(self.stored) + len(self.rejected))
+
+
 class OrderedChannel:
-    rejected_tag: int = 0
-    active: dict[QueueLink, OrderedPublishes] = field(default_factory=dict)
-    """Only the queues with unconfirmed publishes, whose memory the back-pressure limits."""
+    def __init__(self, pool: CachePool) -> None:
+        self.rejected_tag = 0
+        self.active: dict[QueueLink, OrderedPublishes] = {}
+        """Only the queues with unconfirmed publishes, whose memory the back-pressure limits."""
+        self.unconfirmed: dict[int, Attempt] = {}
+        self._rejections: dict[int, Attempt] = {}
+        """The rejected publishes that have not been retried yet, by tag."""
+        self._pool, self._size = pool, 0
+
+    def take_rejection(self, content_hash: int) -> Attempt | None:
+        """Return the earlier attempt of a publish. Any other content shows that the client has given up."""
+        if not self._rejections:
+            return None
+        attempt = self._rejections.pop(min(self._rejections))
+        if attempt.content_hash != content_hash:
+            self.forget_rejections()
+            return None
+        self._resize(self._size - attempt.size)
+        return attempt
+
+    def on_answer(self, tag: int, group: int, *, is_rejected: bool) -> None:
+        attempt = self.unconfirmed[tag]
+        (attempt.rejected if is_rejected else attempt.stored).append(group)
+        attempt.unanswered_count -= 1
+        if not attempt.unanswered_count:
+            del self.unconfirmed[tag]
+            if attempt.rejected and len(self._rejections) < MAX_REJECTIONS:
+                self._rejections[tag] = attempt
+                self._resize(self._size + attempt.size)
+
+    def _resize(self, size: int) -> None:
+        self._size = size
+        self._pool.account(self.forget_rejections, size)
+
+    def forget_rejections(self) -> None:
+        self._rejections, self._size = {}, 0
+        self._pool.release(self.forget_rejections)
 
 
 class OrderedPublishes:
@@ -32,27 +85,31 @@ class OrderedPublishes:
 
     def __init__(self, link: QueueLink, sink: ConfirmAggregator, channel: OrderedChannel) -> None:
         self._link, self._sink, self._channel = link, sink, channel
-        self._held: deque[tuple[int, bytes, bytes, bytes]] = deque()
+        self._held: deque[tuple[bool, tuple[int, bytes, bytes, bytes]]] = deque()
+        """The unsent messages, each with whether this queue has rejected it before."""
         self._batch = link.publishes.ends
         """Identifies the batch of the unconfirmed messages: each batch has a new list."""
         self._unconfirmed = 0
 
-    def add(self, tag: int, route: bytes, header: bytes, body: bytes) -> None:
-        self._held.append((tag, route, header, body))
+    def add(self, tag: int, route: bytes, header: bytes, body: bytes, *, is_retry: bool) -> None:
+        self._held.append((is_retry, (tag, route, header, body)))
         self._link.publishes.count_held(len(header) + len(body) + HELD_MESSAGE_OVERHEAD_BYTES)
         self._send()
 
     def _take(self) -> tuple[int, bytes, bytes, bytes]:
-        _, _, header, body = message = self._held.popleft()
+        _, _, header, body = message = self._held.popleft()[1]
         self._link.publishes.count_held(-len(header) - len(body) - HELD_MESSAGE_OVERHEAD_BYTES)
         return message
 
     def _send(self) -> None:
         publishes = self._link.publishes
-        while self._held and (not self._unconfirmed or publishes.ends is self._batch):
+        while self._held:
+            is_retry = self._held[0][0]
+            if self._unconfirmed and (is_retry or publishes.ends is not self._batch):
+                break
             self._batch = publishes.ends
             self._unconfirmed += 1
-            publishes.add(self, *self._take())
+            (publishes.add_retry if is_retry else publishes.add)(self, *self._take())
         if not self._unconfirmed:
             self._channel.active.pop(self._link, None)
 
@@ -61,19 +118,28 @@ class OrderedPublishes:
 
     def on_nacked(self, first: int, last: int) -> None:
         self._channel.rejected_tag = max(self._channel.rejected_tag, last)
-        self._answer(self._sink.on_nacked, first, last, includes_held=True)
+        self._answer(self._sink.on_nacked, first, last, includes_held=True, is_rejected=True)
 
     def missed(self, first: int, last: int) -> None:
         self._answer(self._sink.missed, first, last, includes_held=True)
 
     def _answer(
-        self, reply: Callable[[int, int], None], first: int, last: int, *, includes_held: bool
+        self,
+        reply: Callable[[int, int], None],
+        first: int,
+        last: int,
+        *,
+        includes_held: bool,
+        is_rejected: bool = False,
     ) -> None:
         self._unconfirmed -= last - first + 1
-        reply(first, last)
-        while includes_held and self._held:
-            tag = self._take()[0]
-            reply(tag, tag)
+        while True:
+            for tag in range(first, last + 1):
+                self._channel.on_answer(tag, self._link.group, is_rejected=is_rejected)
+            reply(first, last)
+            if not (includes_held and self._held):
+                break
+            first = last = self._take()[0]
         self._send()
 
 
@@ -90,6 +156,7 @@ class OrderedTarget:
     aggregator_for: Callable[[ClientChannel], ConfirmAggregator]
     admit: BackpressureCheck
     flow: PublishFlow
+    pool: CachePool
 
     @property
     def queue_count(self) -> int:
@@ -104,15 +171,25 @@ class OrderedTarget:
         self.flow.published += 1
         self.flow.exchange.routed += 1
         self.flow.exchange.extra_copies += len(self.links) - 1
-        state = self.channels.get(channel) or self.channels.setdefault(channel, OrderedChannel())
+        state = self.channels.get(channel) or self.channels.setdefault(channel, OrderedChannel(self.pool))
         if state.rejected_tag > channel.resumed_after:
             channel.on_nacked(tag, tag)
             return
+        # The client cannot select queues: it can only repeat a message that they already have.
+        content_hash = hash((route, header, body))
+        earlier = state.take_rejection(content_hash)
+        stored, rejected = (set(earlier.stored), set(earlier.rejected)) if earlier else (set(), set())
+        links = [link for link in self.links if link.group not in stored]
+        # A refusal closes the connection, so no queue may have received the message before.
+        if not all(self.admit(channel, link) for link in links if link.is_congested):
+            return
+        if not links:
+            channel.on_acked(tag, tag)
+            return
         sink, active = self.aggregator_for(channel), state.active
-        sink.expect(tag, len(self.links))
-        for link in self.links:
-            if link.is_congested and not self.admit(channel, link):
-                return
+        sink.expect(tag, len(links))
+        state.unconfirmed[tag] = Attempt(content_hash, len(links), list(stored))
+        for link in links:
             if link not in active:
                 active[link] = OrderedPublishes(link, sink, state)
-            active[link].add(tag, route, header, body)
+            active[link].add(tag, route, header, body, is_retry=link.group in rejected)
