@@ -179,7 +179,7 @@ class Tls(Section):
     """Password of an encrypted key"""
     MQ_TLS_VERSIONS = Variable(items(choice(*_TLS_VERSIONS)), _TLS_VERSIONS)
     """Accepted TLS versions"""
-    MQ_TLS_CIPHERS = Variable(types.NAMES, (), "Python's defaults")
+    MQ_TLS_CIPHERS = Variable(types.NAMES, (), "ECDHE with AES-GCM or ChaCha20")
     """Cipher suites for TLS 1.2, by their OpenSSL names"""
     MQ_TLS_CA = Variable(PATH, "")
     """PEM file with the CA that signs client certificates"""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import http.client
 import re
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,6 +20,8 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from django.conf import settings
+
+from brokers.tls import create_client_context
 
 TIMEOUT_S: Final = 10.0
 """Time limit for the whole request, excluding name resolution."""
@@ -174,7 +175,7 @@ def connect(target: CheckedAddress, timeout: float = TIMEOUT_S) -> socket.socket
         return sock
     sock.settimeout(max(0.1, deadline - time.monotonic()))
     try:
-        return ssl.create_default_context().wrap_socket(sock, server_hostname=target.host)
+        return create_client_context().wrap_socket(sock, server_hostname=target.host)
     except BaseException:
         sock.close()
         raise

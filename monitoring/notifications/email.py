@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import smtplib
+import ssl
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -15,6 +17,7 @@ from django.core.validators import validate_email
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from brokers.tls import restrict_context
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 MAX_RECIPIENTS: Final = 50
@@ -28,6 +31,10 @@ class _RefusalTrackingBackend(EmailBackend):
     def __init__(self) -> None:
         super().__init__()
         self.refused: dict[str, tuple[int, bytes]] = {}
+
+    @cached_property
+    def ssl_context(self) -> ssl.SSLContext:
+        return restrict_context(super().ssl_context)
 
     def open(self) -> bool | None:
         """Connect, and wrap ``sendmail`` to capture the refused recipients."""

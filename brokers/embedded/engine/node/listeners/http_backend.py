@@ -20,6 +20,7 @@ import h11
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.environment import ConfigError, env
+from brokers.tls import create_client_context
 
 MAX_RESPONSE_BYTES: Final = 16 * 1024
 """Including the headers."""
@@ -204,7 +205,7 @@ def _parse_verdict(body: bytes, *, allows_tags: bool) -> Verdict:
 
 def _tls_context() -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=env.MQ_AUTH_HTTP_TLS_CA)
+        context = create_client_context(env.MQ_AUTH_HTTP_TLS_CA)
         if certificate := env.MQ_AUTH_HTTP_TLS_CERT:
             context.load_cert_chain(certificate, env.MQ_AUTH_HTTP_TLS_KEY, env.MQ_AUTH_HTTP_TLS_KEY_PASSWORD)
     except OSError as error:

@@ -10,6 +10,7 @@ from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
 from brokers.environment import OAUTH_ALGORITHMS, Environment
+from brokers.tls import create_client_context
 
 MAX_TOKEN_BYTES: Final = 16 * 1024
 
@@ -27,7 +28,7 @@ class OAuthSettings:
     username_claims: tuple[str, ...] = ("sub", "client_id")
 
     def tls_context(self) -> ssl.SSLContext:
-        return ssl.create_default_context(cafile=self.ca_file)
+        return create_client_context(self.ca_file)
 
 
 def from_environment(environment: Mapping[str, str] = os.environ) -> OAuthSettings | None:

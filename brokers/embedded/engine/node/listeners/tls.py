@@ -15,6 +15,7 @@ from pathlib import Path
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.environment import Environment
+from brokers.tls import restrict_context
 
 RELOAD_INTERVAL_S = 2.0
 
@@ -57,14 +58,14 @@ class TlsSettings:
     port: int
     versions: tuple[ssl.TLSVersion, ...] = tuple(VERSIONS.values())
     ciphers: tuple[str, ...] = ()
-    """OpenSSL's names of the cipher suites for TLS 1.2, or empty for the defaults."""
+    """OpenSSL's names of the cipher suites for TLS 1.2, or empty for ``brokers.tls.CIPHERS``."""
     key_password: str = field(default="", repr=False)
     prefix: str = "MQ_"
     """The start of the variables' names, for error messages."""
 
     def context(self) -> ssl.SSLContext:
         """Return a server context for TLS 1.2 or later. Raise ``ConfigError`` if a file cannot be used."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = restrict_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         context.minimum_version, context.maximum_version = min(self.versions), max(self.versions)
         context.options |= ssl.OP_NO_RENEGOTIATION
         try:
