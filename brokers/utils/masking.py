@@ -27,6 +27,20 @@ _SWAP_SEPARATORS: Final = str.maketrans("/.", "./")
 MIN_CARD_DIGITS, MAX_CARD_DIGITS = 13, 19
 _MAX_PARTIAL_TOKEN_CHARS: Final = len(r"\ud83d\ude00")
 
+_USER_PROPERTIES: Final = "x-mqtt-user-properties"
+"""Holds names and values in turn, if MQTT's user properties do not fit in a table."""
+_SYNONYMS: Final = (
+    ("correlation-id", "x-correlation-id", "correlation-data"),
+    ("reply-to", "x-reply-to-topic", "response-topic"),
+    ("message-id", "amqp-message-id"),
+    ("expiration", "original-expiration", "x-mqtt-expires-at", "message-expiry-interval"),
+    ("cc", "bcc", "x-original-cc", "routing-keys"),
+)
+"""The names that one field has in AMQP, MQTT and STOMP, and in the copies of dead-lettering and federation."""
+_NAMES_OF_FIELD: Final = {name: names for names in _SYNONYMS for name in names}
+_AMQP_1_0_PREFIX: Final = "x-amqp-1.0-"
+"""RabbitMQ 3 stores the properties of an AMQP 1.0 message in such headers, in an encoding that is not read here."""
+
 # UUIDs, trace IDs and digests are matched first and left unchanged: a few in 1,000 contain a valid card number.
 _DIGIT_GROUPS: Final = re.compile(
     r"\b(?i:[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12})\b"
@@ -87,6 +101,10 @@ def parse_path(path: str) -> str:
     return suffix
 
 
+def _normalize_name(name: str) -> str:
+    return name.lower().replace("_", "-")  # AMQP's correlation_id is STOMP's correlation-id.
+
+
 def _child_path(path: str, name: str) -> str:
     # Protobuf and many serializers turn card_number into cardNumber.
     return f"{path}.{name.lower().replace('_', '').replace('-', '')}"[-MAX_PATH_CHARS - 1 :]
@@ -102,9 +120,14 @@ class Mask:
         return bool(self.rules)
 
     def hides_header(self, name: str, path: str = "") -> bool:
-        """Return whether the whole value of the header or property ``name`` is masked."""
-        return _child_path(path, name).endswith(self._paths) or any(
-            matches(name.lower()) for matches in self._header_matchers
+        """Return whether the whole value of the header or property ``name`` is masked, under any of its names."""
+        name = _normalize_name(name)
+        if name.startswith(_AMQP_1_0_PREFIX):
+            return bool(self)
+        return any(
+            _child_path(path, synonym).endswith(self._paths)
+            or any(matches(synonym) for matches in self._header_matchers)
+            for synonym in _NAMES_OF_FIELD.get(name, (name,))
         )
 
     def apply_to_value(self, value: Any, path: str = "") -> Any:
@@ -116,9 +139,7 @@ class Mask:
                 return {"$table": self.apply_to_value(table, path)}
             case dict():
                 return {
-                    self.apply_to_text(name): MASK
-                    if self.hides_header(name, path)
-                    else self.apply_to_value(item, _child_path(path, name))
+                    self.apply_to_text(name): self._apply_to_field(name, item, path)
                     for name, item in value.items()
                 }
             case list():
@@ -126,6 +147,18 @@ class Mask:
             case str():
                 return self.apply_to_text(value)
         return MASK if self._hides_number(str(value)) else value
+
+    def _apply_to_field(self, name: str, value: Any, path: str) -> Any:
+        if self.hides_header(name, path):
+            return MASK
+        if name != _USER_PROPERTIES or not isinstance(value, list):
+            return self.apply_to_value(value, _child_path(path, name))
+        return [
+            self._apply_to_field(str(value[index - 1]), item, path)
+            if index % 2
+            else self.apply_to_value(item)
+            for index, item in enumerate(value)
+        ]
 
     def apply_to_body(self, text: str, *, is_truncated: bool = False) -> str:
         """Mask a decoded body. JSON stays valid, and keeps the notation of all other values."""
@@ -160,7 +193,7 @@ class Mask:
 
     @cached_property
     def _header_matchers(self) -> list[Callable[[str], bool]]:
-        return [matcher(pattern.lower()) for pattern in self._values("header")]
+        return [matcher(_normalize_name(pattern)) for pattern in self._values("header")]
 
     @cached_property
     def _field_label(self) -> re.Pattern[str]:

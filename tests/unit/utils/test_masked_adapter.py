@@ -6,6 +6,8 @@ import base64
 import itertools
 import json
 from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -13,7 +15,14 @@ import pytest
 from brokers.adapters import masked
 from brokers.adapters.interfaces.messages import Message, body_of
 from brokers.embedded.engine.control.dead_letter_causes import cause_from_headers, group_by_cause
-from brokers.utils.masking import MASK
+from brokers.embedded.engine.core.amqp.properties import decode_properties
+from brokers.embedded.engine.core.amqp.table import encode_field
+from brokers.embedded.engine.core.messages.dead_lettering import build_dead_letter, rewrite_header
+from brokers.embedded.engine.core.messages.table_values import to_json
+from brokers.embedded.engine.core.mqtt.messages import to_header
+from brokers.embedded.engine.core.mqtt.packets import Property
+from brokers.embedded.engine.core.stomp.headers import to_content_header
+from brokers.utils.masking import MASK, Mask
 from brokers.utils.message_body import Body, DecodedBody, decode_bodies
 from tests.unit.utils.test_masking import CARD, RULES
 
@@ -60,3 +69,30 @@ def test_the_rest_of_a_slow_page_is_masked_entirely(monkeypatch: pytest.MonkeyPa
     rows = MASKER.mask_messages(QUEUE, [message(str(number)) for number in range(100)])
     assert (rows[30]["payload"], rows[99]["payload"]) == ("30", MASK)
     assert CARD not in str(rows)
+
+
+@pytest.mark.parametrize(
+    ("rule", "properties"),
+    [
+        ("header:x-api-*", {Property.USER_PROPERTY: [("x-api-key", "canary"), ("a", "b")]}),
+        ("header:authorization", {Property.USER_PROPERTY: [("Authorization", "canary")] * 2}),
+        ("path:password", {Property.USER_PROPERTY: [("x-a", "b"), ("password", "canary")]}),
+        ("header:correlation_id", {Property.CORRELATION_DATA: b"canary\0"}),
+        ("header:correlation-id", {Property.CORRELATION_DATA: b"canary"}),
+        ("header:reply_to", {Property.RESPONSE_TOPIC: "replies/canary"}),
+    ],
+)
+def test_rules_apply_to_the_properties_of_mqtt(rule: str, properties: Any) -> None:
+    stored = to_json(asdict(decode_properties(to_header(1, properties, {}, 0, 0))))
+    for table in (stored, {"properties": stored}):  # A firehose copy nests them.
+        text = str(Mask(frozenset({rule})).apply_to_value(table))
+        assert (MASK in text, "canary" in text, "Y2FuYXJ5" in text) == (True, False, False)
+
+
+def test_rules_apply_to_the_copies_in_a_dead_letter() -> None:
+    header = to_content_header({"amqp-message-id": "canary", "expiration": "4711"}, 0)
+    header = rewrite_header(header, {"CC": encode_field("CC", ["canary"])})
+    dead = build_dead_letter(b"\0\0", header, queue="q", reason="expired", seconds=0, exchange="", key="k")
+    mask = Mask(frozenset({"header:amqp-message-id", "header:expiration", "header:CC"}))
+    text = str(mask.apply_to_value(to_json(asdict(decode_properties(dead.header)))))
+    assert ("canary" in text, "4711" in text, "expired" in text) == (False, False, True)
