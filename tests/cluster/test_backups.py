@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import threading
@@ -15,6 +16,10 @@ import pytest
 from django.core.management import call_command
 
 from brokers.adapters.embedded.scratch import scratch_cluster
+from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
+from brokers.embedded.engine.core.amqp.frames import method_frame
+from brokers.embedded.engine.core.amqp.methods import ConnectionStartOk
+from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.backups import parts, schedule, writer
 from brokers.features.backups.operations.backup import BackUp
@@ -270,6 +275,20 @@ def test_delayed_messages_are_restored_under_new_names(cluster: Cluster, row: Ro
     cluster.wait_for(
         lambda: delayed_counts() == {"later": 1, "later2": 1}, "the other messages are still delayed"
     )
+
+
+def test_only_the_console_can_log_in_to_a_scratch_cluster(tmp_path: Path) -> None:
+    with scratch_cluster(tmp_path) as scratch:
+        list(scratch.wait_until_ready())
+        scratch.cluster.connector(vhost="/")().close()
+        port = int(scratch.address.rpartition(":")[2]) - 20_000
+        with socket.create_connection(("127.0.0.1", port)) as client, client.makefile("rb") as replies:
+            # A hostile client ignores the list of mechanisms.
+            client.sendall(PROTOCOL_HEADER)
+            replies.read(int.from_bytes(replies.read(7)[3:]) + 1)
+            properties: Table = {"capabilities": {"authentication_failure_close": True}}
+            client.sendall(method_frame(0, ConnectionStartOk(properties, "PLAIN", b"\0guest\0guest")))
+            assert b"ACCESS_REFUSED" in replies.read(int.from_bytes(replies.read(7)[3:]))
 
 
 def test_killed_worker_leaves_no_scratch_cluster(tmp_path: Path) -> None:

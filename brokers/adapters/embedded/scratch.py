@@ -139,7 +139,10 @@ def _without_broker_settings(environment: dict[str, str]) -> dict[str, str]:
         rule.variable for rule in RULES if "_MEMORY" not in rule.variable and "_DISK_" not in rule.variable
     }
     return {name: value for name, value in environment.items() if name not in removed} | {
-        rabbitmq_conf.APPLIED: ""
+        rabbitmq_conf.APPLIED: "",
+        # The node holds real messages, and has the user guest and those of the backup. EXTERNAL needs TLS, which
+        # is off, so only the console's user can log in.
+        "MQ_AUTH_MECHANISMS": "EXTERNAL",
     }
 
 
