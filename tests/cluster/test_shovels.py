@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.definitions import without_link_resources
 from brokers.embedded.engine.management.links.shovel import CHECKPOINT_INTERVAL_S
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster, free_port
@@ -74,6 +75,35 @@ def test_message_that_closes_the_destination_channel_is_kept(shovel: Shovel, clu
     assert shovel.destination.take(5) == list(range(5))
 
 
+@pytest.mark.parametrize("overflow", ["reject-publish", "reject-publish-dlx"])
+def test_retries_add_no_copy_to_other_queues(shovel: Shovel, overflow: str) -> None:
+    healthy, dead = Queue(shovel.source.port), Queue(shovel.source.port)
+    for queue in (shovel.source, healthy, dead):
+        queue.declare()
+    dead_lettering = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead.name}
+    shovel.destination.declare(FULL_AT_TWO | dead_lettering | {"x-overflow": overflow})
+    with healthy.channel() as channel:
+        for queue in (healthy, shovel.destination):
+            channel.queue_bind(queue.name, "amq.direct", shovel.source.name)
+    shovel.source.publish(range(10))
+    shovel.define(dest_queue=None, dest_exchange="amq.direct")
+    shovel.wait_for("blocked", "full")
+    assert shovel.destination.take(10) == list(range(10))
+    shovel.source.wait_for(0)
+    assert healthy.take() == list(range(10))
+    dead_letters = dead.take()
+    assert (len(dead_letters), bool(dead_letters)) == (len(set(dead_letters)), overflow.endswith("dlx"))
+
+
+def test_restarts_of_a_blocked_shovel_spare_the_messages_behind_the_first(shovel: Shovel) -> None:
+    shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 2})
+    shovel.source.publish(range(5))
+    for delay in (0.1, 0.2, 0.3):
+        shovel.define(dest_queue=None, dest_exchange="amq.direct", reconnect_delay=delay)
+        row = shovel.wait_for("blocked", "unroutable")
+    assert row.unacked == 1
+
+
 def test_delete_after_counts_equal_bodies(shovel: Shovel) -> None:
     shovel.fill(0)
     shovel.source.publish([1] * 50)
@@ -134,6 +164,11 @@ def test_own_queue_is_deleted_with_the_shovel(shovel: Shovel, cluster: Cluster) 
     shovel.define(src_queue=None, src_exchange="amq.fanout")
     shovel.wait_for("running")
     until(lambda: len(cluster.snapshot()["queues"]) == 2, "both queues exist")
+    exported = without_link_resources(cluster.control.send(api.ListDefinitions(["queues", "bindings"])))
+    assert ([row["name"] for row in exported["queues"]], exported["bindings"]) == (
+        [shovel.destination.name],
+        [],
+    )
     shovel.delete()
     until(lambda: len(cluster.snapshot()["queues"]) == 1, "only the destination remains")
 
@@ -175,24 +210,35 @@ def test_errors_and_events_contain_no_password(shovel: Shovel, cluster: Cluster)
     assert "hunter2" not in f"{error} {row} {headers} {cluster.log_tails()}"
 
 
-def test_shovel_has_only_the_access_of_its_owner(shovel: Shovel, cluster: Cluster) -> None:
-    def define() -> None:
-        login = cluster.control.send(api.Authenticate("anna", "secret", "127.0.0.1", 1))
-        required = api.RequiredLogin("anna", login["fingerprint"], login["tags"], login["vhosts"])
-        value = shovel.build_value()
-        cluster.control.send(
-            api.SetParameter(component="shovel", name=shovel.name, value=value, required_login=required)
-        )
+def define_as(shovel: Shovel, user: str) -> None:
+    control, value = shovel.host.control, shovel.build_value()
+    login = control.send(api.Authenticate(user, "secret", "127.0.0.1", 1))
+    required = api.RequiredLogin(user, login["fingerprint"], login["tags"], login["vhosts"])
+    control.send(api.SetParameter(component="shovel", name=shovel.name, value=value, required_login=required))
 
+
+def test_only_an_administrators_shovel_keeps_the_user_id_of_others(shovel: Shovel, cluster: Cluster) -> None:
+    cluster.control.send(api.SetUser("ben", "secret", tags=["administrator"]))
+    cluster.control.send(api.SetPermissions("ben", "/", ".*", ".*", ".*"))
+    shovel.fill(0)
+    define_as(shovel, "ben")
+    shovel.source.publish([1], user_id="guest")
+    assert shovel.destination.take(1) == [1]
+    cluster.control.send(api.SetUser("ben", tags=["policymaker"]))
+    shovel.source.publish([2], user_id="guest")
+    shovel.wait_for("error", "user_id")
+
+
+def test_shovel_has_only_the_access_of_its_owner(shovel: Shovel, cluster: Cluster) -> None:
     cluster.control.send(api.SetUser("anna", "secret", tags=["policymaker"]))
     cluster.control.send(api.SetPermissions("anna", "/", "", ".*", ".*"))
     shovel.fill(1)
-    define()
+    define_as(shovel, "anna")
     assert shovel.destination.take(1) == [0]
     cluster.control.send(api.SetPermissions("anna", "/", "", ".*", ""))
     shovel.wait_for("error", "refused for user 'anna'")
     shovel.source.uri = uri_of(shovel.source.port)
-    define()
+    define_as(shovel, "anna")
     shovel.wait_for("error", "loopback")
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from brokers.adapters.compat.definitions import for_rabbitmq
+from brokers.adapters.definition_items import without_link_resources
 from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
@@ -136,7 +137,8 @@ class Command(ClusterCommand):
         """Import ``file`` and return the name of the new backup. Without a file, return the definitions as JSON."""
         if file is not None:
             return import_definitions(cluster, file.read_bytes()).name
-        return json.dumps(for_rabbitmq(cluster.adapter().content().definitions()[1]), indent=2)
+        definitions = without_link_resources(cluster.adapter().content().definitions()[1])
+        return json.dumps(for_rabbitmq(definitions), indent=2)
 
     def _get_backup(self, cluster: Cluster, name: str) -> Backup:
         backup = cluster.backups.filter(name=name).first()

@@ -11,6 +11,7 @@ from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.definitions import without_link_resources
 from brokers.embedded.engine.files import open_output
 
 
@@ -27,7 +28,7 @@ def export_definitions(cli: Invocation) -> Message | None:
     if path != "-":
         cli.announce(f'Exporting definitions in JSON to a file at "{path}" ...')
     versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION}
-    document = versions | cli.call(api.ExportDefinitions())["definitions"]
+    document = versions | without_link_resources(cli.call(api.ExportDefinitions())["definitions"])
     if path == "-":
         return Message(to_json(document), document)
     try:

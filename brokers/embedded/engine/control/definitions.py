@@ -16,7 +16,7 @@ from typing import Any, Final
 from brokers.embedded.engine.control.definition_rows import Policy
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
-from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 
@@ -319,6 +319,14 @@ def for_backup(definitions: Definitions) -> dict[str, list[Any]]:
     return sections | definitions_of(
         item for item in items_of(definitions, GLOBAL_PARAMETERS) if not item.is_cluster_identity
     )
+
+
+def without_link_resources(definitions: Definitions) -> dict[str, list[Row]]:
+    """Remove the private queues and exchanges of links. After an import, they would fill without a consumer."""
+    resources = items_of(definitions, "queues", "exchanges")
+    private = {item for item in resources if INTERNAL_PURPOSE in (item["arguments"] or ())}
+    kept = (item for item in items_of(definitions) if not private or private.isdisjoint((item, *item.ends)))
+    return definitions_of(kept, definitions)
 
 
 def compare(saved: Iterable[Item], present: Definitions) -> tuple[list[Item], dict[Item, list[str]]]:

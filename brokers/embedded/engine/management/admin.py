@@ -10,7 +10,6 @@ import secrets
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from brokers.embedded.engine.control import api
@@ -20,7 +19,7 @@ from brokers.embedded.engine.control.message_codec import parse_table
 from brokers.embedded.engine.control.protocol import as_bad_params, bad_params
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.links.admission import check_upstream_use
+from brokers.embedded.engine.core.links.admission import assign_imported_owner, check_upstream_use
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
@@ -169,8 +168,7 @@ class DefinitionsApi(Api, ABC):
 
     async def do_import_parameter(self, command: api.ImportParameter) -> None:
         self._vhost(command.vhost)
-        parameter = admit(self._state, command)
-        parameter = replace(parameter, owner=command.owner or parameter.owner)
+        parameter = assign_imported_owner(self._state, admit(self._state, command), command.owner)
         is_paused = None if command.component == UPSTREAM_SET else command.is_restore or command.paused
         await self._commit(commands.set_parameter(parameter, is_paused))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from email import message_from_bytes, policy
 from typing import Any, Final
@@ -18,6 +18,7 @@ from brokers.embedded.engine.control.definitions import (
     Item,
     is_section,
     items_of,
+    without_link_resources,
 )
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import Document
@@ -50,7 +51,7 @@ def export_definitions(request: Request) -> Response:
     """Export the definitions of the cluster, including password hashes and the passwords of links."""
     name = request.cluster.call(api.GetClusterInfo())["name"]
     stored = [section for section in SECTIONS if section not in ("vhosts", GLOBAL_PARAMETERS)]
-    sections = request.cluster.call(api.ListDefinitions(stored, with_link_passwords=True))
+    sections = _export(request, stored)
     vhosts = [
         {
             "name": row.name,
@@ -81,9 +82,7 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
     row = find_vhost(request, vhost)
     sections = {
         section: [_without_vhost(item) for item in items if item["vhost"] == vhost]
-        for section, items in request.cluster.call(
-            api.ListDefinitions(VHOST_SECTIONS, with_link_passwords=True)
-        ).items()
+        for section, items in _export(request, VHOST_SECTIONS).items()
     }
     return _download(
         request,
@@ -126,6 +125,12 @@ def import_vhost_definitions(request: Request, vhost: str) -> Response:
         for section, items in _read_sections(request, VHOST_SECTIONS).items()
     }
     return _import_response(_import(request, sections))
+
+
+def _export(request: Request, sections: Sequence[str]) -> Definitions:
+    return without_link_resources(
+        request.cluster.call(api.ListDefinitions(sections, with_link_passwords=True))
+    )
 
 
 def _without_vhost(item: Document) -> Document:

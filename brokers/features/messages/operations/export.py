@@ -20,7 +20,7 @@ from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.compat.definitions import for_rabbitmq
-from brokers.adapters.definition_items import mask_definitions
+from brokers.adapters.definition_items import mask_definitions, without_link_resources
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Definitions
@@ -269,7 +269,8 @@ def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> D
     Without ``hashes``, password hashes are empty, which RabbitMQ reads as "no password". New passwords must
     then be set after an import.
     """
-    definitions = dict(for_rabbitmq(without_move_objects(cluster.adapter().content().definitions()[1])))
+    present = without_link_resources(cluster.adapter().content().definitions()[1])
+    definitions = dict(for_rabbitmq(without_move_objects(present)))
     if hashes:
         description = _("All definitions, with the password hashes of the broker's users.")
     else:

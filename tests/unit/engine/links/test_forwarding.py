@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -15,7 +16,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.links.definitions import parse_shovel
 from brokers.embedded.engine.core.links.forwarding import ForwardingWindow
-from brokers.embedded.engine.core.links.frames import FrameReader, Message
+from brokers.embedded.engine.core.links.frames import FRAME_MAX, FrameReader, Message
 from brokers.embedded.engine.core.links.shovel_messages import ShovelRewriter
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.parameters import Parameter
@@ -64,12 +65,46 @@ def test_full_destination_receives_messages_in_order() -> None:
     assert stored == list(range(1, 401))
 
 
-def test_rejecting_exchange_gets_about_one_retry_per_minute() -> None:
-    forwarder, attempts = create_forwarder(100, "fanout"), 0
-    for now in range(3600):
+def count_rejected_attempts(forwarder: ForwardingWindow) -> int:
+    attempts = 0
+    for now in range(0, 30 * 86_400, 3600):
         attempts += len(forwarder.take_publishes(now))
         forwarder.on_confirm(0, now, is_multiple=True, is_ack=False)
-    assert 60 <= attempts <= 66
+    return attempts
+
+
+def test_retries_that_can_add_duplicates_end() -> None:
+    forwarder = create_forwarder(100, "fanout")
+    assert count_rejected_attempts(forwarder) == 17
+    assert "restart the link" in forwarder.refusal
+
+
+@pytest.mark.parametrize(("exchange", "is_ordered"), [("", False), ("fanout", True)])
+def test_other_retries_continue(exchange: str, is_ordered: bool) -> None:
+    forwarder = create_forwarder(100, exchange)
+    forwarder.is_ordered = is_ordered
+    assert count_rejected_attempts(forwarder) == 30 * 24
+
+
+def test_message_that_closes_the_destination_gets_about_one_retry_per_minute() -> None:
+    forwarder, attempts = create_forwarder(100), 0
+    for now in range(3600):
+        if forwarder.take_publishes(now):
+            attempts += 1
+            forwarder.on_publish_failed(now)
+            forwarder.on_destination_lost()
+    assert (60 <= attempts <= 70, forwarder.has_failed_publish, len(forwarder.unacked)) == (True, True, 100)
+
+
+def test_earlier_messages_pass_a_held_one_and_later_ones_wait() -> None:
+    forwarder = create_forwarder(2)
+    for tag in range(3, 9):
+        forwarder.on_delivery(Message(tag, False, join_route("", "q"), problem="too large" * (tag == 3)))
+    for now in range(10):
+        forwarder.take_publishes(now, max_unacked=4)
+        forwarder.on_confirm(0, now, is_multiple=True, is_ack=True)
+    assert [message.tag for message in forwarder.take_done()] == [1, 2]
+    assert "queue 'q': too large" in forwarder.problem
 
 
 def test_one_message_probes_the_destination_after_the_source_is_lost() -> None:
@@ -115,9 +150,21 @@ def test_messages_are_assembled_from_any_chunks(chunk: int) -> None:
     assert [item.body for item in items if isinstance(item, Message)] == bodies
 
 
-@pytest.mark.parametrize(
-    "data", [b"HTTP/1.1 400\r\n", encode_delivery(b"", 1 << 40), encode_delivery(b"abc", 2)]
-)
+@pytest.mark.parametrize("chunk", [7, 4096, 1 << 20])
+def test_oversized_content_is_skipped(chunk: int) -> None:
+    header = encode_header(BasicProperties(headers={"a": bytes(2 * FRAME_MAX)}), 30)
+    method = m.encode(m.BasicDeliver("tag", 1, False, "x", "k"))
+    data = b"".join(content_frames(1, method, header, bytes(30), 20))
+    data += encode_delivery(bytes(101)) + encode_delivery(b"next")
+    reader, messages = FrameReader(100), list[Any]()
+    for at in range(0, len(data), chunk):
+        messages += [item for _, item in reader.feed(data[at : at + chunk])]
+        assert reader.pending_bytes <= 100
+    assert [message.problem[:8] for message in messages] == ["its prop", "its body", ""]
+    assert [message.body for message in messages] == [b"", b"", b"next"]
+
+
+@pytest.mark.parametrize("data", [b"HTTP/1.1 400\r\n", encode_delivery(b"abc", 2)])
 def test_invalid_input_is_rejected(data: bytes) -> None:
     with pytest.raises(AmqpError):
         list(FrameReader().feed(data))

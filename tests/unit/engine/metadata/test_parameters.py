@@ -7,9 +7,14 @@ from typing import Any
 
 import pytest
 
-from brokers.embedded.engine.control.definitions import compare, items_of
+from brokers.embedded.engine.control.definitions import compare, items_of, without_link_resources
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.links.admission import Author, admit_parameter, check_upstream_use
+from brokers.embedded.engine.core.links.admission import (
+    Author,
+    admit_parameter,
+    assign_imported_owner,
+    check_upstream_use,
+)
 from brokers.embedded.engine.core.links.definitions import parse_shovel
 from brokers.embedded.engine.core.links.uri import AmqpUri, mask_definitions, mask_value
 from brokers.embedded.engine.core.metadata import commands
@@ -136,10 +141,69 @@ def test_only_the_owner_can_use_an_upstream(site: Metadata) -> None:
 def test_users_with_the_same_name_share_no_permissions(site: Metadata) -> None:
     with pytest.raises(AmqpError, match="internal user"):
         store(site, VALUE, ANN._replace(is_internal=False))
+    apply(site, commands.set_user("ann", tags=["policymaker"]))
     store(site, VALUE)
     apply(site, commands.delete_user("ann"), commands.set_user("ann"))
     assert [parameter.owner for parameter in site.state.parameters()] == [NO_OWNER]
     assert site.apply(commands.set_user(NO_OWNER)).error
+
+
+@pytest.mark.parametrize(
+    ("tag", "read", "has_topic_limit", "heir"),
+    [
+        ("administrator", ".*", False, None),
+        ("administrator", "^a$", False, NO_OWNER),
+        ("administrator", ".*", True, NO_OWNER),
+        ("policymaker", ".*", False, NO_OWNER),
+    ],
+)
+def test_link_outlives_its_owner_only_if_that_lifts_no_limit(
+    site: Metadata, tag: str, read: str, has_topic_limit: bool, heir: str | None
+) -> None:
+    scope = {"user": "ann", "vhost": "/", "write": ".*", "read": read}
+    apply(site, commands.set_user("ann", tags=[tag]), {"op": "set_permissions", "configure": ".*", **scope})
+    if has_topic_limit:
+        apply(site, {"op": "set_topic_permissions", "exchange": "amq.topic", **scope})
+    store(site, VALUE)
+    apply(site, commands.delete_user("ann"))
+    assert [parameter.owner for parameter in site.state.parameters()] == [heir]
+
+
+def test_owner_cannot_use_a_password_that_an_operator_has_entered(site: Metadata) -> None:
+    store(site, {"uri": "amqp://east"}, ANN, UPSTREAM)
+    assert store(site, {"uri": REMOTE}, None, UPSTREAM).owner == "ann"
+    store(site, {"uri": REMOTE, "max-hops": 2}, None, UPSTREAM)
+    with pytest.raises(AmqpError, match="enter the password"):
+        store(site, mask_value({"uri": REMOTE, "queue": "private"}), ANN, UPSTREAM)
+    with pytest.raises(AmqpError, match="another user"):
+        check_upstream_use(site.state.vhost("/").parameters, {UPSTREAM: "link"}, ANN)
+    assert not store(site, {"uri": REMOTE}, ANN, UPSTREAM).is_sealed
+
+
+@pytest.mark.parametrize(("named", "owner"), [(None, None), ("ann", "ann")])
+def test_import_gives_no_password_to_the_user_who_overwrote_the_link(
+    site: Metadata, named: str | None, owner: str | None
+) -> None:
+    store(site, VALUE | {"src-uri": "amqp://east"})
+    admitted = admit_parameter(site.state, "/", SHOVEL, "link", VALUE)
+    apply(site, commands.set_parameter(assign_imported_owner(site.state, admitted, named)))
+    assert [parameter.owner for parameter in site.state.parameters()] == [owner]
+    with pytest.raises(AmqpError, match="enter the password"):
+        store(site, mask_value(VALUE))
+
+
+def test_exports_omit_the_private_resources_of_links() -> None:
+    private, binding = {"x-internal-purpose": "shovel"}, {"source": "amq.topic", "destination_type": "queue"}
+    queues = [{"vhost": "/", "name": "own", "arguments": private}, {"vhost": "/", "name": "orders"}]
+    bindings = [{"vhost": "/", "destination": name, **binding} for name in ("own", "orders")]
+    target = DryRun(
+        commands.bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False
+    )
+    definitions: Any = {"queues": queues, "bindings": bindings}
+    assert without_link_resources(definitions) == {"queues": queues[1:], "bindings": bindings[1:]}
+    asyncio.run(target.call("import_definitions", {"definitions": definitions}))
+    backup = export(target._state)
+    assert (len(backup["queues"]), [row["destination"] for row in backup["bindings"]]) == (2, ["orders"])
 
 
 def test_snapshots_and_standbys_follow_every_change(site: Metadata) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp import errors
@@ -82,13 +83,37 @@ def admit_parameter(
         if not is_trusted and any(TLS_FILE_OPTIONS & uri.options.keys() for uri in uris):
             raise ValueError("only an administrator can name certificate and key files in a URI")
         # Another user could otherwise read any queue that the stored credentials can.
-        can_reuse = is_trusted or (stored is not None and stored.owner == owner != NO_OWNER)
+        can_reuse = is_trusted or (stored is not None and _owns_credentials(author, stored))
         known = stored.value if stored and can_reuse else {}
         if not allows_masks:
             value = map_uris(value, lambda key, uri: _unmask(key, uri, known.get(key, [])))
     except ValueError as error:
         raise errors.precondition_failed(f"invalid {component:.50} {name!r:.300}: {error}") from None
-    return Parameter(vhost, component, name, value, owner)
+    is_sealed = stored is None or stored.is_sealed or _select_uris(value) != _select_uris(stored.value)
+    return Parameter(vhost, component, name, value, owner, is_sealed=author is None and is_sealed)
+
+
+def assign_imported_owner(state: MetadataState, parameter: Parameter, owner: str | None) -> Parameter:
+    """Give an admitted parameter the ``owner`` in its file. The owner of a replaced link has no claim to it."""
+    stored = state.vhost(parameter.vhost).parameters.get((parameter.component, parameter.name))
+    if not owner and stored is not None and stored.value == parameter.value:
+        return parameter
+    return replace(parameter, owner=owner or None, is_sealed=parameter.is_sealed or owner != parameter.owner)
+
+
+def _owns_credentials(author: Author | None, parameter: Parameter) -> bool:
+    return (
+        author is not None
+        and author.is_internal
+        and parameter.owner == author.user
+        and not parameter.is_sealed
+    )
+
+
+def _select_uris(value: Any) -> dict[str, object]:
+    return (
+        {key: item for key, item in value.items() if key.endswith("uri")} if isinstance(value, dict) else {}
+    )
 
 
 def check_upstream_use(parameters: Parameters, policy: Mapping[str, object], author: Author | None) -> None:
@@ -99,8 +124,11 @@ def check_upstream_use(parameters: Parameters, policy: Mapping[str, object], aut
     if author is None or author.is_administrator or policy.keys().isdisjoint(FEDERATION_POLICY_KEYS):
         return
     for (component, name), parameter in parameters.items():
-        is_own = author.is_internal and parameter.owner == author.user
-        if component == UPSTREAM and policy.get(UPSTREAM, name) == name and not is_own:
+        if (
+            component == UPSTREAM
+            and policy.get(UPSTREAM, name) == name
+            and not _owns_credentials(author, parameter)
+        ):
             raise errors.precondition_failed(
                 f"upstream '{name}' belongs to another user; name your own upstream, or ask an administrator"
             )
@@ -142,5 +170,5 @@ def _unmask(key: str, uri: str, stored: str | list[str]) -> str:
             return candidate
     raise ValueError(
         f"enter the password in '{key}' again; a stored one is kept only for an unchanged URI, "
-        "and only for the link's owner or an administrator"
+        "and only for an administrator or the owner who entered it"
     )

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from brokers.embedded.engine.core.links.uri import AmqpUri
-from brokers.embedded.engine.core.metadata.parameters import SHOVEL
+from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM_SET, Parameter, default_vhost
 
 MAX_URIS: Final = 16
 ALL_UPSTREAMS: Final = "all"
@@ -136,6 +136,14 @@ def parse_uris(uris: str | list[str], protocol: _Protocol = "amqp091") -> list[A
 
 def parse_link(component: str, value: object) -> ShovelDefinition | UpstreamDefinition:
     return parse_shovel(value) if component == SHOVEL else parse_upstream(value)
+
+
+def find_local_vhosts(parameter: Parameter) -> set[str]:
+    """Return the virtual hosts of this cluster in which the links of ``parameter`` act for its owner."""
+    component, vhost = parameter.component, parameter.vhost
+    uris = [] if component == UPSTREAM_SET else parse_link(component, parameter.value).uris
+    vhosts = {uri.vhost or default_vhost(component, vhost) for uri in uris if uri.is_local}
+    return vhosts if component == SHOVEL else vhosts | {vhost}
 
 
 def parse_shovel(value: object) -> ShovelDefinition:

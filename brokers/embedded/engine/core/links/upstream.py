@@ -19,10 +19,10 @@ from brokers.embedded.engine.core.amqp.table import Int64, Table
 from brokers.embedded.engine.core.links.definitions import UpstreamDefinition
 from brokers.embedded.engine.core.links.hops import ExchangeHop
 from brokers.embedded.engine.core.messages.table_values import Arguments
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE
 from brokers.embedded.engine.core.metadata.topology import Exchange
 from brokers.embedded.engine.core.routing import federation
 
-INTERNAL_PURPOSE: Final = "x-internal-purpose"
 CHECKED_BINDINGS: Final = 100
 MAX_QUEUE_NAME_BYTES: Final = 253
 """Leaves room for the suffix of the internal exchange."""

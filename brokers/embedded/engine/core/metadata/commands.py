@@ -323,7 +323,7 @@ def set_parameter(parameter: Parameter, is_paused: bool | None = None) -> Comman
     An ``is_paused`` of None leaves the pause unchanged.
     """
     fields = {key: getattr(parameter, key) for key in ("vhost", "component", "name", "value", "owner")}
-    return {"op": "set_parameter", **fields, "is_paused": is_paused}
+    return {"op": "set_parameter", **fields, "is_sealed": parameter.is_sealed, "is_paused": is_paused}
 
 
 def delete_parameter(vhost: str, component: str, name: str, revision: int | None = None) -> Command:

@@ -16,6 +16,8 @@ UPSTREAM_PATTERN: Final = "federation-upstream-pattern"
 FEDERATION_POLICY_KEYS: Final = (UPSTREAM, UPSTREAM_SET, UPSTREAM_PATTERN)
 NO_OWNER: Final = "amq.no-owner"
 """Stands for a deleted or external user. No user can have this name, so it has no permissions."""
+INTERNAL_PURPOSE: Final = "x-internal-purpose"
+"""The argument that marks the private queues and exchanges of a link."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +32,8 @@ class Parameter:
     is_paused: bool = False
     revision: int = 0
     """Changes with the value, the owner or a restart, but not with a pause. The cluster never reuses one."""
+    is_sealed: bool = False
+    """True if an operator has entered a URI. The owner may then not use its credentials for anything else."""
 
 
 Parameters = Mapping[tuple[str, str], Parameter]

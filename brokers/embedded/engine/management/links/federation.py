@@ -24,7 +24,6 @@ from brokers.embedded.engine.core.links.definitions import (
 from brokers.embedded.engine.core.links.frames import Message
 from brokers.embedded.engine.core.links.hops import ExchangeHop, Location, record_queue_hop, remove_user_id
 from brokers.embedded.engine.core.links.upstream import (
-    INTERNAL_PURPOSE,
     Bindings,
     UpstreamExchange,
     declare_if_missing,
@@ -35,6 +34,7 @@ from brokers.embedded.engine.core.messages.table_values import canonical_json, s
 from brokers.embedded.engine.core.metadata.changes.parameters import MAX_PARAMETERS
 from brokers.embedded.engine.core.metadata.parameters import (
     FEDERATION_POLICY_KEYS,
+    INTERNAL_PURPOSE,
     UPSTREAM,
     UPSTREAM_PATTERN,
     UPSTREAM_SET,

@@ -36,6 +36,7 @@ from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
 from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.resolver import Lookups, connect_first, resolve
+from brokers.tls import create_client_context
 
 CONNECT_TIMEOUT_MS: Final = 10_000
 DIAL_INTERVAL_S: Final = 0.002
@@ -152,8 +153,12 @@ class LinkHost(Component):
             connection.peer, connection.client_properties = f"<link.{server.id}>", properties
             # A link that waits for its destination stops reading.
             connection.settings = replace(connection.settings, send_timeout=inf)
-            operator = Account(CONSOLE_USER, "internal", (IMPERSONATOR,), None)
-            self._broker.register_direct(connection, operator if owner is None else owner)
+            principal: Account | str = owner or CONSOLE_USER
+            if self._is_trusted(owner):
+                # The owner's permissions still apply, and any change of the user closes the connection.
+                user = self.metadata.state.users.get(owner or "")
+                principal = Account(owner or CONSOLE_USER, "internal", (IMPERSONATOR,), user)
+            self._broker.register_direct(connection, principal)
         except BaseException:
             client.abort()
             raise
@@ -161,6 +166,10 @@ class LinkHost(Component):
         connection.tune(0, client.frame_max, 0)
         client.server_properties = self._broker.server_properties()
         return client
+
+    def _is_trusted(self, owner: str | None) -> bool:
+        user = self.metadata.state.users.get(owner or "")
+        return owner is None or (user is not None and "administrator" in user.tags)
 
     async def _dial(self, uri: AmqpUri, owner: str | None, memory: Owner) -> Client:
         loop = self._scheduler.loop
@@ -174,9 +183,7 @@ class LinkHost(Component):
             ),
             lambda streams: streams[1].close(),
         )
-        user = self.metadata.state.users.get(owner or "")
-        is_trusted = owner is None or (user is not None and "administrator" in user.tags)
-        if not is_trusted and self._broker.logins.is_loopback_only(uri.user):
+        if not self._is_trusted(owner) and self._broker.logins.is_loopback_only(uri.user):
             address = ip_address(writer.get_extra_info("sockname")[0])
             if (getattr(address, "ipv4_mapped", None) or address).is_loopback:
                 writer.transport.abort()
@@ -214,7 +221,7 @@ def get_tls_context(uri: AmqpUri) -> ssl.SSLContext:
 
 @lru_cache(32)
 def _create_tls_context(_file_versions: object, /, **options: str) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=options.get("cacertfile"))
+    context = create_client_context(options.get("cacertfile"))
     if options.get("verify") == "verify_none":
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if "certfile" in options:

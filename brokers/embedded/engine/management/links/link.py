@@ -158,8 +158,8 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
-        self._subscribed_at = time.monotonic()
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
+        self._subscribed_at = time.monotonic()
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
 

@@ -29,7 +29,7 @@ from brokers.embedded.engine.core.links.upstream import declare_if_missing, exis
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.changes.parameters import MAX_PARAMETERS
-from brokers.embedded.engine.core.metadata.parameters import SHOVEL, Parameter
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, Parameter
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
 from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT
@@ -141,7 +141,7 @@ class Shovel(Link):
         """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""
         queue: str = self.checkpoint.get("queue") or f"shovel: {self.row.name[:50]} {secrets.token_hex(6)}"
         await self._update(queue=queue)
-        await _ensure_queue(source, queue, self._shovel.src_queue_args)
+        await _ensure_queue(source, queue, self._shovel.src_queue_args | {INTERNAL_PURPOSE: SHOVEL})
         exchange, key = binding = [self._shovel.src_exchange or "", self._shovel.src_exchange_key]
         await source.call(m.QueueBind(queue, exchange, key))
         if (previous := self.checkpoint.get("binding", binding)) != binding:

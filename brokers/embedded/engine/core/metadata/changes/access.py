@@ -144,11 +144,12 @@ def _merge_user_limits(state: MetadataState, user: str, changes: dict[str, objec
 def delete_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
     name = get_str(command, "user")
     _require_user(state, name)
+    events = disown_parameters(state, name)
     state.permissions.pop(name, None)
     state.topic_permissions.pop(name, None)
     state.user_limits.pop(name, None)
     del state.users[name]
-    return None, [UserDeleted(name), *disown_parameters(state, name)]
+    return None, [UserDeleted(name), *events]
 
 
 def set_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:

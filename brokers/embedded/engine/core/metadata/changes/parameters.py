@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.links.definitions import find_local_vhosts
 from brokers.embedded.engine.core.metadata.changes.fields import (
     get_bool,
     get_mapping,
@@ -16,6 +17,7 @@ from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import Event, ParametersChanged
 from brokers.embedded.engine.core.metadata.parameters import NO_OWNER, Parameter
 from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.core.metadata.topology_size import check_growth, measure_parameter
 
 MAX_PARAMETERS = 2000
@@ -34,6 +36,7 @@ def set_parameter(state: MetadataState, command: Command) -> tuple[object, list[
         raise errors.precondition_failed(f"the cluster has {MAX_PARAMETERS} parameters; delete one first")
     after = replace(before or Parameter(vhost.name, *key, None), value=command.get("value"), owner=owner)
     is_edited = after != before
+    after = replace(after, is_sealed=command.get("is_sealed") is True)
     if command.get("is_paused") is not None:
         after = replace(after, is_paused=get_bool(command, "is_paused"))
     check_growth(state, vhost, measure_parameter(after) - measure_parameter(before), "set the parameter")
@@ -82,11 +85,26 @@ def set_link_checkpoint(state: MetadataState, command: Command) -> tuple[object,
 
 
 def disown_parameters(state: MetadataState, user: str) -> list[Event]:
-    """Detach the parameters of a deleted user, so that a new user with the same name does not inherit them."""
+    """Detach the parameters of a deleted user, so that a new user with the same name does not inherit them.
+
+    Call this while the user still exists. An administrator's link passes to the operator if that lifts no limit.
+    """
     owned = [parameter for parameter in state.parameters() if parameter.owner == user]
     for parameter in owned:
-        _store(state, replace(parameter, owner=NO_OWNER), restarts=True)
+        heir = None if _is_unrestricted(state, user, parameter) else NO_OWNER
+        _store(state, replace(parameter, owner=heir), restarts=True)
     return [ParametersChanged(vhost) for vhost in dict.fromkeys(parameter.vhost for parameter in owned)]
+
+
+def _is_unrestricted(state: MetadataState, user: str, parameter: Parameter) -> bool:
+    permissions, topics = state.permissions.get(user, {}), state.topic_permissions.get(user, {})
+    try:
+        vhosts = find_local_vhosts(parameter)
+    except ValueError:
+        return False  # Applying a command must not fail, even for a value that another release has admitted.
+    return "administrator" in state.users[user].tags and all(
+        permissions.get(vhost) == Permission(".*", ".*", ".*") and not topics.get(vhost) for vhost in vhosts
+    )
 
 
 def _find(state: MetadataState, command: Command) -> Parameter:
