@@ -81,16 +81,16 @@ def test_retries_add_no_copy_to_other_queues(shovel: Shovel, overflow: str) -> N
     for queue in (shovel.source, healthy, dead):
         queue.declare()
     dead_lettering = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead.name}
-    shovel.destination.declare(FULL_AT_TWO | dead_lettering | {"x-overflow": overflow})
+    shovel.destination.declare({"x-max-length": 50, "x-overflow": overflow, **dead_lettering})
     with healthy.channel() as channel:
         for queue in (healthy, shovel.destination):
             channel.queue_bind(queue.name, "amq.direct", shovel.source.name)
-    shovel.source.publish(range(10))
+    shovel.source.publish(range(60))  # Several are in flight at the first rejection.
     shovel.define(dest_queue=None, dest_exchange="amq.direct")
     shovel.wait_for("blocked", "full")
-    assert shovel.destination.take(10) == list(range(10))
+    assert shovel.destination.take(60) == list(range(60))
     shovel.source.wait_for(0)
-    assert healthy.take() == list(range(10))
+    assert healthy.take() == list(range(60))
     dead_letters = dead.take()
     assert (len(dead_letters), bool(dead_letters)) == (len(set(dead_letters)), overflow.endswith("dlx"))
 

@@ -55,6 +55,16 @@ def test_a_retry_goes_only_to_the_queues_that_rejected_it() -> None:
     assert fanout.publish(b"a") == [b"a", b"a"]  # It is a new message with the same content.
 
 
+def test_retries_of_the_first_message_keep_the_records_of_a_whole_window() -> None:
+    fanout = Fanout()
+    fanout.full.publishes.add.side_effect = None
+    fanout.publish(b"a", b"b", b"c")
+    fanout.full.publishes.add.call_args.args[0].on_nacked(1, 3)
+    fanout.publish(b"a", b"a")
+    fanout.full.publishes.add_retry.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
+    assert fanout.publish(b"a", b"b", b"c") == [b"a", b"b", b"c"]
+
+
 def test_a_retry_is_confirmed_after_the_full_queue_is_unbound() -> None:
     fanout = Fanout()
     fanout.publish(b"a")

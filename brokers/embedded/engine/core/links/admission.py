@@ -83,7 +83,7 @@ def admit_parameter(
         if not is_trusted and any(TLS_FILE_OPTIONS & uri.options.keys() for uri in uris):
             raise ValueError("only an administrator can name certificate and key files in a URI")
         # Another user could otherwise read any queue that the stored credentials can.
-        can_reuse = is_trusted or (stored is not None and _owns_credentials(author, stored))
+        can_reuse = is_trusted or bool(author and stored and _owns_credentials(author, stored))
         known = stored.value if stored and can_reuse else {}
         if not allows_masks:
             value = map_uris(value, lambda key, uri: _unmask(key, uri, known.get(key, [])))
@@ -101,19 +101,12 @@ def assign_imported_owner(state: MetadataState, parameter: Parameter, owner: str
     return replace(parameter, owner=owner or None, is_sealed=parameter.is_sealed or owner != parameter.owner)
 
 
-def _owns_credentials(author: Author | None, parameter: Parameter) -> bool:
-    return (
-        author is not None
-        and author.is_internal
-        and parameter.owner == author.user
-        and not parameter.is_sealed
-    )
+def _owns_credentials(author: Author, parameter: Parameter) -> bool:
+    return author.is_internal and parameter.owner == author.user and not parameter.is_sealed
 
 
-def _select_uris(value: Any) -> dict[str, object]:
-    return (
-        {key: item for key, item in value.items() if key.endswith("uri")} if isinstance(value, dict) else {}
-    )
+def _select_uris(value: Any) -> list[object]:
+    return [value[key] for key in sorted(value) if key.endswith("uri")] if isinstance(value, dict) else []
 
 
 def check_upstream_use(parameters: Parameters, policy: Mapping[str, object], author: Author | None) -> None:
@@ -124,11 +117,8 @@ def check_upstream_use(parameters: Parameters, policy: Mapping[str, object], aut
     if author is None or author.is_administrator or policy.keys().isdisjoint(FEDERATION_POLICY_KEYS):
         return
     for (component, name), parameter in parameters.items():
-        if (
-            component == UPSTREAM
-            and policy.get(UPSTREAM, name) == name
-            and not _owns_credentials(author, parameter)
-        ):
+        is_own = _owns_credentials(author, parameter)
+        if component == UPSTREAM and policy.get(UPSTREAM, name) == name and not is_own:
             raise errors.precondition_failed(
                 f"upstream '{name}' belongs to another user; name your own upstream, or ask an administrator"
             )

@@ -30,6 +30,8 @@ MAX_REJECTIONS: Final = 1000
 class Attempt:
     """The outcome of one publish. Queues are identified by their Raft groups."""
 
+    first_tag: int
+    """The tag of the message's first attempt, which is its place in the order of retries."""
     content_hash: int
     unanswered_count: int
     stored: list[int]
@@ -47,7 +49,7 @@ class OrderedChannel:
         """Only the queues with unconfirmed publishes, whose memory the back-pressure limits."""
         self.unconfirmed: dict[int, Attempt] = {}
         self._rejections: dict[int, Attempt] = {}
-        """The rejected publishes that have not been retried yet, by tag."""
+        """The rejected publishes that have not been retried yet, by ``first_tag``."""
         self._pool, self._size = pool, 0
 
     def take_rejection(self, content_hash: int) -> Attempt | None:
@@ -68,7 +70,7 @@ class OrderedChannel:
         if not attempt.unanswered_count:
             del self.unconfirmed[tag]
             if attempt.rejected and len(self._rejections) < MAX_REJECTIONS:
-                self._rejections[tag] = attempt
+                self._rejections[attempt.first_tag] = attempt
                 self._resize(self._size + attempt.size)
 
     def _resize(self, size: int) -> None:
@@ -188,7 +190,8 @@ class OrderedTarget:
             return
         sink, active = self.aggregator_for(channel), state.active
         sink.expect(tag, len(links))
-        state.unconfirmed[tag] = Attempt(content_hash, len(links), list(stored))
+        first_tag = earlier.first_tag if earlier else tag
+        state.unconfirmed[tag] = Attempt(first_tag, content_hash, len(links), list(stored))
         for link in links:
             if link not in active:
                 active[link] = OrderedPublishes(link, sink, state)
