@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from unittest.mock import MagicMock, Mock, call
 
 from brokers.embedded.engine.core.memory import CachePool
@@ -35,7 +36,9 @@ class Fanout:
         for add in (self.full.publishes.add, self.full.publishes.add_retry):
             add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
         self.admit, links = Mock(), [self.healthy, self.full]
-        self.target = OrderedTarget(Mock(), links, {}, ConfirmAggregator, self.admit, MagicMock(), self.pool)
+        self.target = OrderedTarget(
+            Mock(), links, {}, cache(ConfirmAggregator), self.admit, MagicMock(), self.pool
+        )
 
     def publish(self, *bodies: bytes) -> list[bytes]:
         """Return all bodies that the healthy queue has stored so far."""
