@@ -8,7 +8,7 @@ from __future__ import annotations
 import ssl
 from typing import Final
 
-CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+aRSA+AESGCM"
+CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """The suites for TLS 1.2, in OpenSSL's notation. All suites of TLS 1.3 are acceptable."""
 
 

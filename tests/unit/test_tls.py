@@ -11,7 +11,7 @@ from brokers.tls import CIPHERS, create_client_context
 def test_all_suites_have_forward_secrecy_and_authenticated_encryption() -> None:
     suites = create_client_context().get_ciphers()
     assert {(suite["kea"], suite["aead"]) for suite in suites} <= {
-        (exchange, True) for exchange in ("kx-any", "kx-ecdhe", "kx-dhe")
+        (exchange, True) for exchange in ("kx-any", "kx-ecdhe")
     }
     assert f"ssl_ciphers {CIPHERS};" in (PROJECT_ROOT / "deploy/nginx.conf").read_text()
 
