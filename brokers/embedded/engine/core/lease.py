@@ -170,6 +170,10 @@ class TopologyLease:
         now = self._clock()
         return now < self._expires_at or now < self._read_lease_expires_at
 
+    def may_route(self, node: int) -> bool:
+        """Return whether ``node`` may have a lease, as far as this node's grants tell."""
+        return self.is_valid() if node == self._me else node in self._outstanding_grants(self._clock())
+
     def activate(self) -> None:
         """Start to hold and grant leases. Call this once a metadata command of this process has been applied.
 

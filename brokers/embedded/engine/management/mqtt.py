@@ -17,11 +17,13 @@ from brokers.embedded.engine.control.message_codec import message_to_json
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDetails, MqttSubscription
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, conflict, not_found
+from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.metadata.changes.mqtt import Delete, build_command
 from brokers.embedded.engine.core.metadata.mqtt import NEVER_EXPIRES, Session, get_client_id, is_persistent
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, topics
-from brokers.embedded.engine.core.queue.recipients import Recipients, encode_recipient
+from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Version
+from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, Recipients, encode_recipient
 from brokers.embedded.engine.core.session.copies import HeaderTemplate, build_recipient
 from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
@@ -30,9 +32,10 @@ from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.patterns.wildcards import search_matcher
 
-MAX_COPIED_BYTES = 1 << 20
+MAX_COPIED_BYTES = 256 << 10
+MAX_COPIED_MESSAGES = 128
 MAX_SCANNED_TOPICS = 8192
-"""A page of retained messages for a subscriber ends at either limit."""
+"""A page of retained messages for a subscriber ends at any of these limits."""
 MAX_LINK_BACKLOG_BYTES: Final = 8 << 20
 """It also ends if this node has this much uncommitted for the session's queue, as when many clients subscribe."""
 AWAIT_RETAINED_TIMEOUT_S = 2.0
@@ -46,14 +49,15 @@ RetainedMessage = tuple[int, bytes, bytes, bytes | memoryview]
 
 
 class MqttApi(ManagementApi):
-    async def do_await_retained(self, command: api.AwaitRetained) -> None:
+    async def do_await_retained(self, command: api.AwaitRetained) -> bool:
         info = self._vhost(command.vhost).queues.get(topics.RETAINED_QUEUE)
         if info is None or (link := self._queues.links.get(info.group)) is None:
-            return
+            return True
         publishes, deadline = link.publishes, self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
         end = publishes.committed_batches + len(publishes.unconfirmed) + bool(publishes.ends)
         while publishes.committed_batches < end and self._scheduler.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S / 4)
+        return publishes.committed_batches >= end
 
     async def do_list_mqtt_sessions(self, command: api.ListMqttSessions) -> Listing[MqttSession]:
         query, pacer = command.query, Pacer()
@@ -146,7 +150,8 @@ class MqttApi(ManagementApi):
         for key in (
             list(index.backlogs) if command.sessions is None else map(encode_recipient, command.sessions)
         ):
-            heappush(heap, (index.count(key), key))
+            recipient = key.removesuffix(PAGE_SUFFIX)
+            heappush(heap, (index.count(recipient), recipient))
             if len(heap) > MAX_PAGE_SIZE:
                 heappop(heap)
             await pacer.pace()
@@ -220,7 +225,8 @@ class MqttApi(ManagementApi):
                 queue, index, subscription.topic_filter, after, pacer
             ):
                 is_congested = message is not None and link.backlog_bytes > MAX_LINK_BACKLOG_BYTES
-                if size >= MAX_COPIED_BYTES or scanned_count >= MAX_SCANNED_TOPICS or is_congested:
+                is_full = size >= MAX_COPIED_BYTES or len(cursors) >= MAX_COPIED_MESSAGES
+                if is_full or scanned_count >= MAX_SCANNED_TOPICS or is_congested:
                     break
                 if message is not None:
                     _, route, header, body = message
@@ -238,11 +244,51 @@ class MqttApi(ManagementApi):
         finished, after = cursors[publisher.first_unconfirmed(-1)]  # A full queue may have rejected some.
         return {"count": publisher.confirmed, "finished": finished, "after": after.hex()}
 
-    async def do_mqtt_backlog_size(
-        self, command: api.MeasureMqttBacklog, queue: LeaderQueue
-    ) -> tuple[int, int]:
-        index, key = await self._await_index(queue, is_last_value=False), encode_recipient(command.session)
-        return index.count(key)[0], index.backlogs[key].bytes if key in index.backlogs else 0
+    async def do_retained_version(
+        self, command: api.GetRetainedVersion, queue: LeaderQueue
+    ) -> Version | None:
+        return (await self._await_index(queue)).find_version(bytes.fromhex(command.key))
+
+    async def do_correct_retained(self, command: api.CorrectRetained, queue: LeaderQueue) -> list[str]:
+        index, key, pacer = await self._await_index(queue), bytes.fromhex(command.key), Pacer()
+        current, vhost = index.find_version(key), self._vhost(command.vhost)
+        if current is None or command.seen.follows(current, MAX_SKEW_MS):
+            return []
+        if (message := self._read_retained(queue, index, key)) is not None:
+            _, route, header, body = message
+        elif key in index.order.topics and index.order.topics[key].is_deleted:
+            route = join_route("", key.decode("utf-8", "surrogateescape"))
+            header, body = messages.to_header(1, {}, current.to_headers(), 0, 0), b""
+        else:
+            return []
+        topic, template, body = (
+            topics.swap_separators(key).decode(errors="replace"),
+            HeaderTemplate(header),
+            bytes(body),
+        )
+        publisher, postponed = ConfirmedPublisher(self._queues), set()
+        for number, session_id in enumerate(command.sessions):
+            await pacer.pace()
+            subscriptions = [
+                item
+                for item in vhost.mqtt.get_subscriptions(session_id).values()
+                if item.recipient == session_id and topics.matches(item.topic_filter, topic)
+            ]
+            if not subscriptions or (target := vhost.queues.get(subscriptions[0].queue)) is None:
+                continue
+            if self._queues.link(target).publishes.backlog_bytes > MAX_LINK_BACKLOG_BYTES:
+                postponed.add(number)
+                continue
+            recipient = build_recipient(subscriptions, messages.IS_RETAINED_COPY | messages.IS_CORRECTION)
+            publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
+        # The link keeps the copies that take longer, so repeating them would multiply them.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(publisher.drain(), AWAIT_RETAINED_TIMEOUT_S)
+        return [command.sessions[number] for number in sorted(postponed | publisher.rejected)]
+
+    async def do_mqtt_page_size(self, command: api.MeasureMqttPage, queue: LeaderQueue) -> int:
+        index = await self._await_index(queue, is_last_value=False)
+        return index.count(encode_recipient(command.session) + PAGE_SUFFIX)[0]
 
     async def _await_index(self, queue: LeaderQueue, *, is_last_value: bool = True) -> Recipients:
         """Return the index of a queue's messages once it has all that the leader has accepted until now."""
@@ -275,21 +321,25 @@ class MqttApi(ManagementApi):
             key = index.sorted_keys[slot]
             if not key.startswith(prefix) or (is_exact and key != prefix):
                 return
-            start, message = key + b"\0", None
+            start = key + b"\0"
             topic = topics.swap_separators(key).decode("utf-8", "surrogateescape")
             is_match = not topic_filter or topics.matches(topic_filter, topic)
-            if is_match and (position := index.find_latest(key)) is not None:
-                entry, base, _ = queue.leader.state.locate(position)
-                route, header, body = queue.replica.read(entry).message(position - base)
-                expires_at = messages.from_header(header, now := self._clock.now()).expires_at
-                if expires_at is not None and expires_at <= now:
-                    index.discard(key, position + 1)
-                    self._queues.schedule_leader(queue.replica)
-                elif body:
-                    message = position, route, header, body
-            yield key, message
+            yield key, self._read_retained(queue, index, key) if is_match else None
             await pacer.pace()
             check_leader(queue.replica, queue.leader)
+
+    def _read_retained(self, queue: LeaderQueue, index: Recipients, key: bytes) -> RetainedMessage | None:
+        """Return the retained message with a routing key, unless it has expired."""
+        if (position := index.find_latest(key)) is None:
+            return None
+        entry, base, _ = queue.leader.state.locate(position)
+        route, header, body = queue.replica.read(entry).message(position - base)
+        expires_at = messages.from_header(header, now := self._clock.now()).expires_at
+        if expires_at is not None and expires_at <= now:
+            index.discard(key, position + 1)
+            self._queues.schedule_leader(queue.replica)
+            return None
+        return (position, route, header, body) if body else None
 
 
 def _to_row(vhost: VHost, session: Session, node: str) -> MqttSession:

@@ -109,7 +109,9 @@ class MqttWorkload(Workload):
     def _describe_leftovers(self) -> Iterator[str]:
         for name, node in self._world.nodes.items():
             vhost = node.service.metadata.state.vhosts["/"]
-            state = {key: value for key, value in vars(vhost.mqtt).items() if key != "tries"}
+            state = {
+                key: value for key, value in vars(vhost.mqtt).items() if key not in ("tries", "subscribed_at")
+            }
             state |= {"connections": node.mqtt.on_superseded, "SUBSCRIBE": node.mqtt.pending_subscribes}
             state["bindings"] = [
                 item for item in vhost.bindings_from("amq.topic") if item.destination != LEDGER

@@ -51,6 +51,9 @@ class Node:
     def get_connection_id(self, connection: Connection) -> str:
         return f"boot-{next(self._numbers)}"
 
+    def get_end_time(self, connection_id: str) -> int:
+        return self.now()
+
     def submit(self, change: changes.SessionChange, done: CompletionCallback) -> None:
         result = self.cluster.commit(changes.build_command([change], self.now()))
         assert result.error is None
@@ -64,7 +67,9 @@ class Node:
     def await_wills(self, vhost: str, client_id: str, done: CompletionCallback) -> None:
         done(None)
 
-    def copy_retained(self, client: MqttFrontEnd, subscriptions: object, done: CompletionCallback) -> None:
+    def copy_retained(
+        self, client: MqttFrontEnd, subscriptions: object, done: CompletionCallback, after: str = ""
+    ) -> None:
         done(None)
 
     def connect(self) -> TranslatedConnection:

@@ -13,6 +13,7 @@ from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.packets import Reason
+from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue import recipients
 from brokers.embedded.engine.core.queue.backlogs import Backlog
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
@@ -54,7 +55,7 @@ class MqttQueue(Queue):
 
     def retain(self, client: str, *names: str, exchange: str = "e") -> None:
         header = messages.to_header(
-            1, {}, messages.build_retained_headers(client[0], client, 0), SIZE - 200, 0
+            1, {}, messages.build_retained_headers(client[0], client, Version(0)), SIZE - 200, 0
         )
         self.publish_raw([(route(exchange, name), header, bytes(SIZE - 200)) for name in names])
 

@@ -79,7 +79,6 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
     monkeypatch.setattr(mqtt, "AWAIT_RETAINED_TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(mqtt, "MAX_COPIED_BYTES", 1)
     monkeypatch.setattr(mqtt, "MAX_SCANNED_TOPICS", 2)
-    monkeypatch.setattr(retained, "MAX_BACKLOG_BYTES", 1)
     monkeypatch.setattr(retained, "MAX_PAUSE_S", 0.02)
 
     async def main(scenario: Scenario) -> None:

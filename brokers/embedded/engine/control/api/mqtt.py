@@ -17,11 +17,34 @@ from brokers.embedded.engine.control.listing import Listing
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDetails
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
+from brokers.embedded.engine.core.mqtt.versions import Version
 
 
 @declare("await_retained", "read", "called node")
-class AwaitRetained(VhostCommand[None]):
-    """Wait briefly until the retained messages that the node has routed are committed. Only nodes call this."""
+class AwaitRetained(VhostCommand[bool]):
+    """Wait briefly for the retained messages that the node has routed, and return whether they are committed.
+
+    Only nodes call this.
+    """
+
+
+@declare("retained_version", "read", "queue leader")
+class GetRetainedVersion(QueueCommand[Version | None]):
+    """Return the version of the retained message with a routing key, in hexadecimal. Only nodes call this."""
+
+    key: str = ""
+
+
+@declare("correct_retained", "idempotent", "queue leader", event=None)
+class CorrectRetained(QueueCommand[list[str]]):
+    """Enqueue a topic's retained value for sessions whose last message had another version. Only nodes call this.
+
+    Return the sessions whose queues have not taken it.
+    """
+
+    key: str
+    seen: Version
+    sessions: Sequence[str]
 
 
 class CopiedPage(TypedDict):
@@ -41,9 +64,9 @@ class CopyRetained(QueueCommand[CopiedPage]):
     """The last routing key that was examined for the first subscription, in hexadecimal."""
 
 
-@declare("mqtt_backlog_size", "read", "queue leader")
-class MeasureMqttBacklog(QueueCommand[tuple[int, int]]):
-    """Return the number and the bytes of a session's ready messages. Only nodes call this."""
+@declare("mqtt_page_size", "read", "queue leader")
+class MeasureMqttPage(QueueCommand[int]):
+    """Return the number of retained messages that wait for delivery to a session. Only nodes call this."""
 
     session: str
 

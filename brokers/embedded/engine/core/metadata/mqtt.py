@@ -18,6 +18,7 @@ from brokers.embedded.engine.core.mqtt.topics import (
     is_session_queue,
     is_shared,
     is_valid_filter,
+    qualify_client_id,
     to_binding_key,
 )
 from brokers.embedded.engine.core.routing.topic import TopicTrie
@@ -29,6 +30,7 @@ EXCHANGE_BYTES: Final = 100
 """The same for each unfinished QoS 2 exchange."""
 
 _SESSION, _FILTER, _OPTIONS, _IDENTIFIER = "x-mqtt-session", "x-mqtt-filter", "x-mqtt-options", "x-mqtt-id"
+_USER: Final = "x-mqtt-user"
 _PERSISTENT_SEPARATOR, _TRANSIENT_SEPARATOR = "#", "~"
 _TOKEN_LENGTH: Final = 8
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -64,6 +66,8 @@ class Subscription(NamedTuple):
     identifier: int
     exchange: str
     queue: str
+    user: str = ""
+    """The owner of the session, which an adoption restores."""
 
     @property
     def recipient(self) -> str:
@@ -78,6 +82,8 @@ class Subscription(NamedTuple):
         arguments = {_SESSION: self.session_id, _FILTER: self.topic_filter, _OPTIONS: self.options}
         if self.identifier:
             arguments[_IDENTIFIER] = self.identifier
+        if self.user:
+            arguments[_USER] = self.user
         key = to_binding_key(self.topic_filter)
         return Binding(vhost, self.exchange, ResourceKind.QUEUE, self.queue, key, arguments)
 
@@ -96,6 +102,7 @@ class Subscription(NamedTuple):
                     int(identifier),
                     binding.source,
                     binding.destination,
+                    str(binding.arguments.get(_USER, "")),
                 )
                 is_valid = (
                     0 <= options < 1 << 4
@@ -123,6 +130,8 @@ class Will(Struct, frozen=True, array_like=True, gc=False):
     delay_s: int
     owner: str = ""
     """The user of the connection, toward whose limits the will counts."""
+    ended_at: int = 0
+    """When the connection ended (ms). A retained value that was published later is newer than the will."""
 
     @property
     def size(self) -> int:
@@ -162,6 +171,10 @@ class Session(Struct, frozen=True, array_like=True, gc=False):
     exchanges: Exchanges = NO_EXCHANGES
     retained_filters: tuple[int, ...] = ()
     """The checksums of the acknowledged topic filters whose retained messages are not all queued yet."""
+    retained_after: str = ""
+    """The last routing key that was examined for the first of them, in hexadecimal."""
+    subscribed_at: int = 0
+    """``MqttState.subscribed_at`` after the session's latest subscription that asked for retained messages."""
     is_ended: bool = False
     """True while the subscriptions of an ended session are being removed. It can never be resumed."""
 
@@ -191,6 +204,8 @@ class MqttState:
         self.sessions: dict[str, Session] = {}
         self.due_wills: dict[str, tuple[Will, ...]] = {}
         """The wills that must be published, oldest first."""
+        self.subscribed_at = 0
+        """The time (ms) of the latest subscription that asked for retained messages. Each one increases it."""
         self.size = 0
         self.size_by_user: dict[str, int] = {}
         """The bytes of each user's sessions, wills and subscriptions. Those without a record belong to ``""``."""
@@ -211,8 +226,17 @@ class MqttState:
         """Return a client's session, even if only its subscriptions are known."""
         if client_id in self.sessions:
             return self.sessions[client_id]
-        subscriptions = self.subscriptions.get(client_id)
-        return Session(next(iter(subscriptions)).session_id) if subscriptions else None
+        subscription = next(iter(self.subscriptions.get(client_id, ())), None)
+        return None if subscription is None else Session(subscription.session_id, user=subscription.user)
+
+    def resolve_client_id(self, user: str, client_id: str) -> str:
+        """Return the client ID under which the session of a user's client is stored. Each user has its own."""
+        qualified = qualify_client_id(user, client_id)
+        if qualified in self.due_wills or self.find(qualified) is not None:
+            return qualified
+        session, wills = self.find(client_id), self.due_wills.get(client_id)
+        owner = session.user if session is not None else wills[0].owner if wills else ""
+        return client_id if owner in ("", user) else qualified
 
     def get_client_ids(self) -> Collection[str]:
         return {**self.sessions, **self.subscriptions, **self.due_wills}.keys()

@@ -133,6 +133,8 @@ def _dump_vhost(vhost: VHost) -> Iterator[str]:
     }
     if vhost.link_holders or vhost.link_checkpoints:
         fields["links"] = [vhost.link_holders, vhost.link_checkpoints]
+    if vhost.mqtt.subscribed_at:
+        fields["mqtt_subscribed_at"] = vhost.mqtt.subscribed_at
     arrays = {
         "policies": _dump_resources(vhost.policies.values(), 0),
         "operator_policies": _dump_resources(vhost.operator_policies.values(), 0),
@@ -208,6 +210,7 @@ def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
     vhost.tracing = value["tracing"]
     vhost.set_policies(_load_policies(value["policies"]), _load_policies(value["operator_policies"]))
     vhost.link_holders, vhost.link_checkpoints = value.get("links", ({}, {}))
+    vhost.mqtt.subscribed_at = value.get("mqtt_subscribed_at", 0)
     for client_id, session in msgspec.convert(value.get("mqtt_sessions", ()), list[tuple[str, Session]]):
         vhost.mqtt.store(client_id, session)
     for client_id, wills in msgspec.convert(value.get("mqtt_wills", ()), list[tuple[str, tuple[Will, ...]]]):

@@ -6,6 +6,8 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import Reply
@@ -22,6 +24,8 @@ from brokers.embedded.engine.core.mqtt.packets import MqttError, Property, Reade
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.publishes import RECEIVE_MAXIMUM, Publishes, to_route
 from brokers.embedded.engine.core.queue.recipients import RECIPIENT
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.core.routing.topic import TopicTrie
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
@@ -74,12 +78,20 @@ class MqttFrontEnd:
         self.connection = connection
         self.is_v5 = False
         self.client_id = ""
+        """The ID under which the session is stored. The client has sent ``Connection.client_id``."""
         self.session_id = ""
         """Empty until the connection is accepted."""
         self.is_persistent = False
         self.may_have_backlog = False
         """False until the session may have retained messages that the client has not received."""
         self.has_no_local = False
+        self.has_due_wills = False
+        """True if the wills of earlier connections were still unpublished at CONNACK."""
+        self.checks_topics = False
+        """True if the session may have messages from a subscription that it no longer has."""
+        self._filters: TopicTrie[str] | None = None
+        """The session's subscriptions for that check, built at its first use."""
+        self._silence_ms = 0
         self._connection_id = ""
         """Set once this connection may be in the session's record."""
         self._has_connect = False
@@ -249,10 +261,12 @@ class MqttFrontEnd:
             raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported")
         if not (request.client_id or request.is_clean_start or self.is_v5):
             raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, "a persistent session needs a client ID")
-        if len(request.client_id.encode()) > MAX_CLIENT_ID_BYTES or topics.is_shared(request.client_id):
+        reserved = topics.SHARED_PREFIX, topics.QUALIFIED_PREFIX
+        if len(request.client_id.encode()) > MAX_CLIENT_ID_BYTES or request.client_id.startswith(reserved):
             raise MqttError(
                 Reason.CLIENT_IDENTIFIER_NOT_VALID,
-                f"a client ID may have {MAX_CLIENT_ID_BYTES} bytes, and must not start with {topics.SHARED_PREFIX}",
+                f"a client ID may have {MAX_CLIENT_ID_BYTES} bytes, "
+                f"and must not start with {' or '.join(reserved)}",
             )
         self.client_id = connection.client_id = request.client_id or f"mqtt-{connection.settings.token()}"
         connection.client_properties = {"client_id": self.client_id, "connection_name": self.client_id}
@@ -276,16 +290,14 @@ class MqttFrontEnd:
         expiry_s = min(requested_s, service.settings.max_session_expiry_s)
         self._has_expiry = requested_s > 0
         connection_id = service.get_connection_id(connection)
-        new_id = state.create_session_id(
-            self.client_id, connection.settings.token(), is_persistent=expiry_s > 0
-        )
+        token = connection.settings.token()
         will = None if request.will is None else (yield from self._accept_will(request.will, connection_id))
-        proposal = Session(
-            new_id, connection_id, True, connection.user, expiry_s, salt=new_id[-8:], will=will
-        )
+        proposal = Session("", connection_id, True, connection.user, expiry_s, salt=token[:8], will=will)
         session = yield from self._claim_session(proposal, request.is_clean_start)
-        # A will such as "offline" must not overwrite what the client publishes next.
+        is_resumed = session.id != self._create_session_id(proposal)
+        # A will such as "offline" must not follow what the client publishes next.
         yield partial(service.await_wills, connection.vhost, self.client_id)
+        self.has_due_wills = self.client_id in self.vhost.mqtt.due_wills
         subscriptions = self.vhost.mqtt.get_subscriptions(session.id)
         refused: dict[str, None] = {}
         for subscription in subscriptions.values():
@@ -295,21 +307,25 @@ class MqttFrontEnd:
         yield from self._remove_filters(list(refused))
 
         self.session_id, self.is_persistent = session.id, state.is_persistent(session.id)
-        self.may_have_backlog = session.id != new_id
-        self.publishes = Publishes(self, session, is_resumed=session.id != new_id)
+        self.may_have_backlog = self.checks_topics = is_resumed
+        self.publishes = Publishes(self, session, is_resumed=is_resumed)
         self.deliveries = Deliveries(self, session, request.properties)
-        self._accept(
-            request, is_present=session.id != new_id, expiry_s=None if expiry_s == requested_s else expiry_s
-        )
+        self._accept(request, is_present=is_resumed, expiry_s=None if expiry_s == requested_s else expiry_s)
         self.deliveries.resend_releases()
-        if self.is_persistent and session.id != new_id and self.own_queue in self.vhost.queues:
+        if self.is_persistent and is_resumed and self.own_queue in self.vhost.queues:
             yield from self._consume(session.id, self.own_queue)  # Messages can outlast their subscription.
         allowed = [item for item in subscriptions.values() if item.topic_filter not in refused]
         self.deliveries.is_copying_retained = bool(session.retained_filters)
         yield from self._attach(allowed)
         if unfinished := set(session.retained_filters):
-            allowed = [item for item in allowed if item.checksum in unfinished]
-            service.copy_retained(self, allowed, lambda error: None)
+            first = [item for item in allowed if item.checksum == session.retained_filters[0]]
+            allowed = [*dict.fromkeys(item for item in first + allowed if item.checksum in unfinished)]
+            service.copy_retained(
+                self, allowed, lambda error: None, session.retained_after * (len(first) == 1)
+            )
+
+    def _create_session_id(self, proposal: Session) -> str:
+        return state.create_session_id(self.client_id, proposal.salt, is_persistent=proposal.expiry_s > 0)
 
     def _accept_will(self, message: packets.WillMessage, connection_id: str) -> Generator[Any, Any, Will]:
         connection, exchange = self.connection, self.service.settings.exchange
@@ -336,22 +352,25 @@ class MqttFrontEnd:
         )
 
     def _claim_session(self, proposal: Session, is_clean_start: bool) -> Generator[Any, Any, Session]:
-        """Make this connection the only one with its client ID in the cluster, and return its session."""
+        """Make this connection the only one with its user and client ID in the cluster, and return its session."""
         service, vhost = self.service, self.connection.vhost
-        self._connection_id = proposal.connection
+        self._connection_id, plain_id = proposal.connection, self.client_id
         while True:
+            self.client_id = self.vhost.mqtt.resolve_client_id(proposal.user, plain_id)
+            proposal = replace(proposal, id=self._create_session_id(proposal))
             previous = self.vhost.mqtt.find(self.client_id)
-            if previous is not None and previous.user != proposal.user:
-                # Another user must not delete or read what was queued under the previous user's permissions.
+            if previous is not None and not previous.user:
+                # It was adopted from bindings that name no user, so only the permissions can identify its owner.
                 check = self._check_deletion if is_clean_start else self._check_subscription
                 for subscription in self.vhost.mqtt.get_subscriptions(previous.id).values():
                     if error := (yield from self._authorize(partial(check, subscription))):
                         raise error
             latest = "" if previous is None else previous.connection
+            change = changes.Connect(
+                vhost, self.client_id, latest, proposal, is_clean_start, service.get_end_time(latest)
+            )
             try:
-                yield partial(
-                    service.submit, changes.Connect(vhost, self.client_id, latest, proposal, is_clean_start)
-                )
+                yield partial(service.submit, change)
                 break
             except AmqpError as refusal:
                 if refusal.code != Reply.RESOURCE_LOCKED:
@@ -408,7 +427,10 @@ class MqttFrontEnd:
                 del self.service.on_superseded[key]
             # A refusal only means that the session no longer belongs to this connection.
             change = self._disconnect or changes.Disconnect(*self.scope, bool(self.session_id))
-            self.service.submit(change, lambda refusal: None)
+            ended_at = min(
+                self.service.get_end_time(self._connection_id), self.service.now() - self._silence_ms
+            )
+            self.service.submit(replace(change, ended_at=ended_at), lambda refusal: None)
 
     def on_error(self, error: AmqpError) -> None:
         reason = _REASONS.get(error.code, Reason.UNSPECIFIED_ERROR)
@@ -439,6 +461,7 @@ class MqttFrontEnd:
             self._answered_at = now  # The client's PINGREQ waits behind publishes that are not read.
             connection.write(encode_packet(packets.PINGRESP, b""))
         if now - self.connection.last_received_at >= 1.5 * self.connection.heartbeat:
+            self._silence_ms = int(1000 * (now - connection.last_received_at))
             explanation = f"no packet within 1.5 times the keep alive of {self.connection.heartbeat} s"
             self.connection.fail(MqttError(Reason.KEEP_ALIVE_TIMEOUT, explanation))
 
@@ -523,6 +546,20 @@ class MqttFrontEnd:
             check(ResourceKind.QUEUE, subscription.queue)
         check_binding_source(authorizer, vhost, subscription.to_binding(vhost.name))
 
+    def may_receive(self, topic: bytes) -> bool:
+        """Return whether the user may still read a queued message, whatever subscription it was queued for."""
+        if self._filters is None:
+            self._filters = TopicTrie()
+            for topic_filter in self.vhost.mqtt.get_subscriptions(self.session_id):
+                self._filters.add(topics.to_binding_key(topic_filter), topic_filter)
+        try:
+            # The permissions for the current subscriptions are checked, and are reviewed after each change.
+            if not self._filters.match((topics.swap_separators(topic).decode(),), WorkBudget()):
+                self._check_subscription(self._create_subscription(topic.decode(), 0, 0))
+        except AmqpError:  # This includes a decision that the HTTP backend has yet to make.
+            return False
+        return True
+
     def _check_deletion(self, subscription: Subscription) -> None:
         """Apply the permission that RabbitMQ requires to delete the client's queue."""
         authorizer = self.service.metadata.authorizer(self.connection.principal, self.connection.vhost)
@@ -574,7 +611,7 @@ class MqttFrontEnd:
             for queue in dict.fromkeys(subscription.queue for subscription in added):
                 yield partial(service.declare_queue, vhost, queue)
             while part := added[committed : committed + MAX_FILTERS_PER_CHANGE]:
-                yield partial(service.submit, changes.Subscribe(*self.scope, part))
+                yield partial(service.submit, changes.Subscribe(*self.scope, part, (), bool(with_retained)))
                 committed += len(part)
         except AmqpError as error:
             if error.code != Reply.PRECONDITION_FAILED:
@@ -591,6 +628,7 @@ class MqttFrontEnd:
                 refusal := (yield from self._authorize(partial(self._check_subscription, subscription)))
             ) is not None:
                 raise refusal
+        self._filters = None
         yield from self._attach(added)
         if with_retained:
             yield partial(service.copy_retained, self, with_retained)
@@ -605,9 +643,8 @@ class MqttFrontEnd:
         if topics.is_shared(topic_filter):
             qos, queue = min(qos, MAX_SHARED_QOS), topics.get_replicated_queue(topic_filter)
         options = qos | options & (messages.NO_LOCAL | messages.RETAIN_AS_PUBLISHED)
-        return Subscription(
-            self.session_id, topic_filter, options, identifier, self.service.settings.exchange, queue
-        )
+        exchange, user = self.service.settings.exchange, self.connection.user
+        return Subscription(self.session_id, topic_filter, options, identifier, exchange, queue, user)
 
     def _attach(self, subscriptions: Iterable[Subscription]) -> Steps:
         for subscription in subscriptions:
@@ -646,6 +683,7 @@ class MqttFrontEnd:
         for start in range(0, len(filters), MAX_FILTERS_PER_CHANGE):
             part = filters[start : start + MAX_FILTERS_PER_CHANGE]
             yield partial(self.service.submit, changes.Subscribe(*self.scope, (), part))
+            self.checks_topics, self._filters = True, None
 
     def _write_reasons(self, first_byte: int, packet_id: int, reasons: Sequence[int]) -> None:
         self.connection.write(

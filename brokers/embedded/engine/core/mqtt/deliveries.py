@@ -164,6 +164,7 @@ class Deliveries:
         flags = qos << 1 | properties.has_retain_flag | (packets.DUP_FLAG if is_redelivered else 0)
         if not (
             is_valid_topic(topic)
+            and (not (is_own and self._client.checks_topics) or self._client.may_receive(topic))
             and self._write(flags, topic, packet_id, properties.encoded, remaining_s, body)
         ):
             self._settle([tag], Outcome.REJECT)
@@ -189,6 +190,8 @@ class Deliveries:
     def _is_outdated(self, topic: bytes, properties: StoredProperties) -> bool:
         """Return whether a retained copy would replace a newer value that the client has already received."""
         newer = self._newer_retained
+        if properties.options & messages.IS_CORRECTION:
+            return False
         if not properties.options & messages.IS_RETAINED_COPY:
             if self.is_copying_retained or self.expected_retained > 0:
                 newer.pop(topic, None)

@@ -24,10 +24,9 @@ from brokers.embedded.engine.core.mqtt.packets import (
     protocol_error,
 )
 from brokers.embedded.engine.core.mqtt.topics import is_valid_text, is_valid_topic, swap_separators
+from brokers.embedded.engine.core.mqtt.versions import RETAINED_AT_HEADER, Version
 
 QOS_HEADER: Final = "x-mqtt-publish-qos"
-RETAINED_AT_HEADER: Final = "x-mqtt-retained-at"
-"""Present if the message was published with the retain flag. Times are cluster time in Unix milliseconds."""
 OWNER_HEADER: Final = "x-mqtt-owner"
 """In a retained message: hashes of the publisher's user and client ID, by which its limits apply."""
 EXPIRES_AT_HEADER: Final = "x-mqtt-expires-at"
@@ -45,6 +44,8 @@ QOS_MASK, NO_LOCAL, RETAIN_AS_PUBLISHED = 0x03, 0x04, 0x08
 """Subscription options (section 3.8.3.1)."""
 IS_RETAINED_COPY: Final = 0x10
 """In ``DELIVERY_HEADER``: the copy was read from the retained messages for a new subscription."""
+IS_CORRECTION: Final = 0x20
+"""In addition to that flag: it was read because the session may have ended with another value."""
 
 _MAX_SHORT_BYTES, _MAX_BINARY_BYTES = 255, 0xFFFF
 _MAX_TWICE_BYTES: Final = 16 << 10
@@ -92,12 +93,12 @@ def to_header(qos: int, properties: Properties, extra: Table, body_size: int, no
     return encode_header(converted, body_size)
 
 
-def build_retained_headers(user: str, client_id: str, now_ms: int) -> Table:
+def build_retained_headers(user: str, client_id: str, version: Version) -> Table:
     user_hash, client_hash = (
         blake2s(name.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
         for name in (user, client_id)
     )
-    return {RETAINED_AT_HEADER: now_ms, OWNER_HEADER: f"{user_hash}/{client_hash}"}
+    return {**version.to_headers(), OWNER_HEADER: f"{user_hash}/{client_hash}"}
 
 
 def read_owner(header: bytes) -> tuple[str, bytes]:
@@ -105,6 +106,13 @@ def read_owner(header: bytes) -> tuple[str, bytes]:
     value = decode_selected_headers(header, (OWNER_HEADER,)).get(OWNER_HEADER)
     user, _, client = value.partition("/") if isinstance(value, str) else ("", "", "")
     return intern(user), client.encode("utf-8", "surrogateescape")
+
+
+def is_retained_copy(header: bytes) -> bool:
+    match decode_selected_headers(header, (DELIVERY_HEADER,)).get(DELIVERY_HEADER):
+        case [int(options), *_]:
+            return bool(options & IS_RETAINED_COPY)
+    return False
 
 
 def is_droppable(header: bytes) -> bool:

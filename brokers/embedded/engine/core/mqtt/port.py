@@ -46,6 +46,9 @@ class SessionService(Protocol):
 
     def get_connection_id(self, connection: Connection) -> str: ...
 
+    def get_end_time(self, connection_id: str) -> int:
+        """Return since when (ms) a connection's node has been unable to serve it, or else the current time."""
+
     def submit(self, change: SessionChange, done: CompletionCallback) -> None:
         """Commit a change after all earlier ones. Call ``done`` once no node can act on the previous state."""
 
@@ -56,6 +59,13 @@ class SessionService(Protocol):
         """Call ``done(None)`` when the client's due wills are published, or after a short timeout."""
 
     def copy_retained(
-        self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
+        self,
+        client: MqttFrontEnd,
+        subscriptions: Sequence[Subscription],
+        done: CompletionCallback,
+        after: str = "",
     ) -> None:
-        """Start to enqueue the retained messages that match new subscriptions. Call ``done`` when SUBACK is due."""
+        """Start to enqueue the retained messages that match new subscriptions. Call ``done`` when SUBACK is due.
+
+        It gets an error if they are unavailable. ``after`` continues the first one (``Session.retained_after``).
+        """

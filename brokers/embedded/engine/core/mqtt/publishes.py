@@ -40,6 +40,7 @@ from brokers.embedded.engine.core.mqtt.topics import (
     is_valid_topic,
     swap_separators,
 )
+from brokers.embedded.engine.core.mqtt.versions import Version
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
@@ -133,6 +134,8 @@ class Publishes:
         route = self._find_route(topic, self._alias)
         if connection.vhost in client.service.pending_subscribes and self._await_subscribers(route):
             return False
+        if client.has_due_wills and self._await_wills():
+            return False
         if qos == 2:
             self._inherited.pop(receipt.packet_id, None)
         if qos == 2 and receipt.packet_id in self._is_stored:
@@ -162,6 +165,19 @@ class Publishes:
         connection.publish(target, self._tag, route, header, body, client.is_v5 and qos == 1)
         return True
 
+    def _await_wills(self) -> bool:
+        """Stall once if a will of an earlier connection has this topic. An alarm releases both at the same time."""
+        client, connection = self._client, self._client.connection
+        if not any(
+            will.topic == self._topic for will in client.vhost.mqtt.due_wills.get(client.client_id, ())
+        ):
+            return False
+        client.has_due_wills = False
+        client.service.await_wills(
+            connection.vhost, client.client_id, connection.stall(lambda: None, connection.fail)
+        )
+        return True
+
     def _await_subscribers(self, route: bytes) -> bool:
         """Stall if a subscription for ``route`` is being committed, but only once for each read from the socket."""
         connection = self._client.connection
@@ -185,7 +201,8 @@ class Publishes:
             now_ms = client.service.now()
             extra: Table = {}
             if is_retained:
-                extra = messages.build_retained_headers(client.connection.user, client.client_id, now_ms)
+                version = Version(now_ms, client.scope[2], self._tag, now_ms, client.vhost.mqtt.subscribed_at)
+                extra = messages.build_retained_headers(client.connection.user, client.client_id, version)
             if client.has_no_local:
                 extra[messages.PUBLISHER_HEADER] = client.client_id
             self._header = messages.to_header(qos, properties, extra, body_size, now_ms)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from hashlib import blake2s
 from typing import Final
 from zlib import crc32
 
 MAX_TOPIC_BYTES: Final = 255
 """A topic becomes a routing key, which AMQP limits to this size."""
 SHARED_PREFIX: Final = "$share/"
+QUALIFIED_PREFIX: Final = "$user/"
+"""Starts the client ID under which a session is stored if another user has one with the plain ID."""
 SESSION_QUEUE_PREFIX: Final = "mqtt-sessions-"
 REPLICATED_QUEUES: Final = tuple(f"{SESSION_QUEUE_PREFIX}{number}" for number in range(8))
 """The queues that a virtual host's persistent sessions share. Changing their number would strand messages."""
@@ -77,6 +80,16 @@ def matches(topic_filter: str, topic: str) -> bool:
     return len(patterns) == len(levels) and all(
         pattern in ("+", level) for pattern, level in zip(patterns, levels, strict=True)
     )
+
+
+def qualify_client_id(user: str, client_id: str) -> str:
+    user_hash = blake2s(user.encode("utf-8", "surrogatepass"), digest_size=10).hexdigest()
+    return f"{QUALIFIED_PREFIX}{user_hash}/{client_id}"
+
+
+def unqualify_client_id(client_id: str) -> str:
+    """Return the ID that a session's client has sent."""
+    return client_id.split("/", 2)[-1] if client_id.startswith(QUALIFIED_PREFIX) else client_id
 
 
 def get_replicated_queue(name: str) -> str:

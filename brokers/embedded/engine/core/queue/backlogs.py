@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
+from itertools import compress
 
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.core.queue.settings import UNLIMITED
@@ -14,10 +16,11 @@ Owner = tuple[str, bytes]
 
 
 class Backlog:
-    """The ready messages of one recipient. They leave in order. The size of one is that of its header and body."""
+    """The ready messages of one recipient. The size of one is that of its header and body."""
 
     __slots__ = (
         "_head",
+        "_order",
         "_returned",
         "_sizes",
         "added_bytes",
@@ -35,7 +38,9 @@ class Backlog:
         self.added_bytes = 0
         """The bytes that have arrived since a message last left."""
         self._sizes = array("I")
-        """From ``_head`` on, the sizes of the messages that are not in ``_returned``."""
+        """From ``_head`` on, the sizes of the messages that are not in ``_returned``. 0 for an expired one."""
+        self._order = array("Q")
+        """Their positions."""
         self._returned: list[tuple[int, int]] = []
         """A heap with the position and size of each requeued message. They precede the others."""
         self.owner: Owner | None = None
@@ -55,24 +60,40 @@ class Backlog:
                 heappush(self._returned, (position, size))
             else:
                 self._sizes.append(size)
+                self._order.append(position)
 
     def remove_below(self, end: int) -> None:
-        count, self.is_charged = self.positions.size, False
+        self.is_charged = False
         if self.positions.remove(0, end):
             self.added_bytes = 0
         if not self.positions.size:  # The usual case for a connected client.
             self.bytes, self._head = 0, len(self._sizes)
             self._returned.clear()
             return
-        count -= self.positions.size
         while self._returned and self._returned[0][0] < end:
             self.bytes -= heappop(self._returned)[1]
-            count -= 1
-        self.bytes -= sum(self._sizes[self._head : self._head + count])
-        self._head += count
-        if 2 * self._head > len(self._sizes):
-            del self._sizes[: self._head]
+        head = bisect_left(self._order, next(iter(self.positions)), self._head)
+        self.bytes -= sum(self._sizes[self._head : head])
+        self._head = head
+        if 2 * head > len(self._sizes):
+            del self._sizes[:head], self._order[:head]
             self._head = 0
+
+    def remove(self, position: int) -> None:
+        """Remove a message that need not be the oldest."""
+        if not self.positions.remove(position, position + 1):
+            return
+        slot = bisect_left(self._order, position, self._head)
+        if slot < len(self._order) and self._order[slot] == position and self._sizes[slot]:
+            self.bytes -= self._sizes[slot]
+            self._sizes[slot] = 0
+        else:
+            self.bytes -= sum(size for returned, size in self._returned if returned == position)
+            self._returned = sorted(item for item in self._returned if item[0] != position)
+        if len(self._sizes) - self._head > 2 * self.positions.size:
+            sizes, order, self._head = self._sizes[self._head :], self._order[self._head :], 0
+            self._sizes, self._order = array("I", filter(None, sizes)), array("Q", compress(order, sizes))
+        self.remove_below(0)
 
     @property
     def oldest_bytes(self) -> int:

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers, property_offset
-from brokers.embedded.engine.core.mqtt.messages import RETAINED_AT_HEADER, is_droppable, read_owner
+from brokers.embedded.engine.core.mqtt.messages import is_droppable, is_retained_copy, read_owner
 from brokers.embedded.engine.core.mqtt.topics import SHARED_PREFIX
+from brokers.embedded.engine.core.mqtt.versions import VERSION_HEADER, RetainedOrder, Version
 from brokers.embedded.engine.core.queue.backlogs import Backlog, UserQuotas
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
@@ -23,16 +24,20 @@ from brokers.embedded.engine.core.queue.state import QueueState
 
 RECIPIENT: Final = "x-mqtt-recipient"
 """The message header and the consumer argument that name a recipient."""
+PAGE_SUFFIX: Final = b"+retained"
+"""Follows the recipient in a page of retained messages. No session ID or topic filter can end with it.
+
+A page has its own backlog, to which the session's limits do not apply. The next one is stored when it is empty.
+"""
 MAX_STEP_MESSAGES = 1024
 """The number of messages that are indexed or dropped between two checks of the time."""
-MIN_DELAY_MS: Final = 500
-"""Only a retained message that took longer to arrive is ordered by its time, because the nodes' clocks differ."""
 MIN_MEMORY_BYTES = 64 << 10
 """A session in memory may always have this backlog before it loses QoS 0 messages."""
 MIN_EVICTION_BYTES = 4 << 20
 """The same before it is ended. This allows for a burst, and for a page of retained messages."""
 
 _SHARED: Final = SHARED_PREFIX.encode()
+_VERSION_NAME: Final = VERSION_HEADER.encode()
 _RECIPIENT_FIELD: Final = bytes((len(RECIPIENT),)) + RECIPIENT.encode() + b"S"
 
 
@@ -50,13 +55,13 @@ def encode_recipient_field(name: str) -> bytes:
     return _RECIPIENT_FIELD + len(encoded).to_bytes(4, "big") + encoded
 
 
-def _read_retained_at(header: bytes) -> int:
-    value = decode_selected_headers(header, (RETAINED_AT_HEADER,)).get(RETAINED_AT_HEADER)
-    return value if isinstance(value, int) else 0
-
-
 def encode_recipient(value: object) -> bytes:
     return value.encode("utf-8", "surrogateescape") if isinstance(value, str) else b""
+
+
+def decode_recipient(key: bytes) -> str:
+    """Return the recipient to which a key of ``Recipients.backlogs`` belongs."""
+    return key.removesuffix(PAGE_SUFFIX).decode("utf-8", "surrogateescape")
 
 
 class Recipients:
@@ -105,6 +110,7 @@ class Recipients:
         """New QoS 0 messages of full backlogs, which have yet to be dropped."""
         self.evicted: list[bytes] = []
         """The sessions that the caller must end."""
+        self.order = RetainedOrder()
 
     @property
     def max_memory_bytes(self) -> int:
@@ -130,7 +136,7 @@ class Recipients:
         self.activate(consumer.address)
 
     def activate(self, key: bytes) -> None:
-        if key in self.backlogs and key in self._consumers:
+        if key in self._consumers and (key in self.backlogs or key + PAGE_SUFFIX in self.backlogs):
             self._active[key] = None
 
     def on_returned(self, first: int, end: int) -> None:
@@ -155,18 +161,22 @@ class Recipients:
             return end
         entry, base, count = self._state.locate(first)
         end = min(end, base + count, first + MAX_STEP_MESSAGES)
-        messages, previous, key = self._read(entry), b"", b""
+        messages, previous, key, recipient = self._read(entry), b"", b"", b""
         is_returned, body_sizes = first < self.cursor, messages.body_sizes(first - base, end - base)
         for position, (route, header) in enumerate(
             messages.routes_and_headers(end - base, first - base), first
         ):
             if self.is_last_value:
                 key, is_removed = route[route[0] + 2 :], not any(header[4:12])
-                if self._is_overtaken(key, header, messages.stamp):
+                if not self._accept_value(key, Version.read(header), messages.stamp, is_removed):
                     key, is_removed = b"", True  # No topic has this key.
                 self._ends[key] = max(self._ends.get(key, 0), position + is_removed)
             elif header != previous:
                 previous, key = header, read_recipient(header)
+                recipient = key.removesuffix(PAGE_SUFFIX)
+                if _VERSION_NAME in header and recipient and not (is_returned or key.startswith(_SHARED)):
+                    version, is_live = Version.read(header), not is_retained_copy(header)
+                    self.order.on_copy(route[route[0] + 2 :], recipient, version, messages.stamp, is_live)
             if (backlog := self.backlogs.get(key)) is None:
                 backlog = self.backlogs[key] = Backlog()
                 if self.is_last_value:
@@ -179,16 +189,35 @@ class Recipients:
                 continue
             backlog.add(position, len(header) + body_sizes[position - first], is_returned)
             self._grown[key] = None
-            if key in self._consumers:
-                self._active[key] = None
+            if recipient in self._consumers:
+                self._active[recipient] = None
         return end
 
-    def _is_overtaken(self, key: bytes, header: bytes, stored_at: int) -> bool:
-        """Return whether a retained message was delayed, as by a partition, until after a newer one was stored."""
-        published_at = _read_retained_at(header)
-        if not 0 < published_at < stored_at - MIN_DELAY_MS or (latest := self.find_latest(key)) is None:
+    def _accept_value(self, key: bytes, version: Version, stored_at: int, is_deleted: bool) -> bool:
+        """Return whether a retained message becomes the value of its topic, and note that."""
+        # A prompt message replaces any value that is too old to be remembered, so that need not be read.
+        current = self.find_version(key) if key in self.order.topics or version.is_late(stored_at) else None
+        if current is not None and not version.replaces(current, stored_at):
             return False
-        return _read_retained_at(self.read_header(latest)) > published_at
+        self.order.on_value(key, version, stored_at, is_deleted)
+        return True
+
+    def find_version(self, key: bytes) -> Version | None:
+        """Return the version of a topic's retained message, even if that has recently been removed."""
+        if key in self.order.topics:
+            return self.order.topics[key].version
+        latest = self.find_latest(key)
+        return None if latest is None else Version.read(self.read_header(latest))
+
+    def remove(self, position: int) -> None:
+        """Stop counting an expired message, which need not be the oldest of its recipient."""
+        entry, base, _ = self._state.locate(position)
+        route, header, _ = self._read(entry).message(position - base)
+        key = route[route[0] + 2 :] if self.is_last_value else read_recipient(header)
+        if (backlog := self.backlogs.get(key)) is not None:
+            backlog.remove(position)
+            self._shorten(key, backlog, 0)
+            self.peek(key)
 
     def read_header(self, position: int) -> bytes:
         entry, base, _ = self._state.locate(position)
@@ -235,7 +264,8 @@ class Recipients:
             # leader cannot tell which one that is.
             candidates = consumers if len(consumers) == 1 or key.startswith(_SHARED) else []
             has_credit = False
-            if (run := self.peek(key)) is not None:
+            run, page = self.peek(key), self.peek(key + PAGE_SUFFIX)
+            if (run := min(run, page) if run and page else run or page) is not None:
                 for consumer in candidates:
                     has_credit |= consumer.effective_credit > 0
                     if consumer.effective_credit and run[0] < ceiling and can_send_to(consumer.key[0]):
@@ -251,8 +281,10 @@ class Recipients:
         return None
 
     def count(self, key: bytes) -> tuple[int, int]:
-        """Return a recipient's ready and unacked messages. Expired ones count until the older ones have left."""
-        ready = 0 if self.peek(key) is None else self.backlogs[key].positions.size
+        """Return a recipient's ready and unacked messages."""
+        ready = sum(
+            self.backlogs[name].positions.size for name in (key, key + PAGE_SUFFIX) if self.peek(name)
+        )
         return ready, sum(consumer.unsettled.size for consumer in self._consumers.get(key, []))
 
     def find_latest(self, key: bytes) -> int | None:
@@ -265,6 +297,8 @@ class Recipients:
         """Have ``take_excess`` return all indexed messages of a recipient below the position ``end``."""
         self._ends[key] = max(end, self._ends.get(key, 0))
         self._grown[key] = None
+        if key + PAGE_SUFFIX in self.backlogs and not self.is_last_value:
+            self.discard(key + PAGE_SUFFIX, end)
 
     def configure(self, settings: QueueSettings) -> None:
         self.max_length, self.max_bytes = settings.max_recipient_length, settings.max_recipient_bytes
@@ -309,6 +343,8 @@ class Recipients:
         backlog = self.backlogs[key]
         if first < self._ends.get(key, 0):
             return min(end, self._ends[key])
+        if key.endswith(PAGE_SUFFIX):
+            return first
         if backlog.positions.size > self.max_length:
             return min(end, first + backlog.positions.size - self.max_length)
         if backlog.bytes > self.max_bytes:
@@ -332,6 +368,6 @@ class Recipients:
         if self.quotas.max_bytes == self.quotas.max_length == UNLIMITED:
             return None
         backlog = self.backlogs[key]
-        user = "" if self.is_last_value else self.find_user(key.decode("utf-8", "surrogateescape"))
+        user = "" if self.is_last_value else self.find_user(decode_recipient(key))
         self.quotas.charge(key, backlog, backlog.owner or (user, key))
         return self.quotas.find_excess(backlog.charged_to)

@@ -19,7 +19,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt import messages as mqtt
 from brokers.embedded.engine.core.mqtt.topics import matches, strip_share, swap_separators
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT, encode_recipient_field
+from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, RECIPIENT, encode_recipient_field
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 
 if TYPE_CHECKING:
@@ -53,7 +53,9 @@ def build_recipient(subscriptions: Sequence[Subscription], flags: int = 0) -> Re
         flags |= item.options & mqtt.RETAIN_AS_PUBLISHED
         if item.identifier and name == session_id:
             identifiers.append(item.identifier)
-    fields = encode_recipient_field(name) + _encode_delivery_field(qos | flags, *identifiers)
+    is_page = flags & (mqtt.IS_RETAINED_COPY | mqtt.IS_CORRECTION) == mqtt.IS_RETAINED_COPY
+    fields = encode_recipient_field(name + PAGE_SUFFIX.decode() if is_page else name)
+    fields += _encode_delivery_field(qos | flags, *identifiers)
     return Recipient(name, get_client_id(session_id) if name == session_id else None, qos, fields)
 
 

@@ -21,9 +21,10 @@ from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.deduplication import NEVER_EXPIRES
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.expiry_index import INDEX_INTERVAL_MS, ExpiryIndex
 from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
 from brokers.embedded.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
-from brokers.embedded.engine.core.queue.recipients import Recipients, read_recipient
+from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, Recipients, read_recipient
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, QueueSettings
 from brokers.embedded.engine.core.queue.state import (
     DeadLettersPending,
@@ -130,7 +131,9 @@ class ExpiryAndLimits:
         self._was_used = True
         self._parked_count = 0
         self._needs_recount = False
-        self._expirations: OrderedDict[int, list[int | None]] = OrderedDict()
+        self._expirations: OrderedDict[int, list[int]] = OrderedDict()
+        self.expiry_index: ExpiryIndex | None = None
+        """Used if the messages have recipients, because an offline session can hold the head for days."""
         self.unready = dispatcher.unready = UnreadyBytes(state, read)
         for run in to_runs(self._pending_dead_letters):
             self.unready.add(*run)
@@ -139,6 +142,9 @@ class ExpiryAndLimits:
         """Apply new queue settings."""
         # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
         self._was_used |= settings.expires != self.settings.expires
+        if settings.ttl != self.settings.ttl:
+            self._expirations.clear()
+            self.expiry_index = None
         self.settings = settings
         self.accepts_all_publishes = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher
@@ -330,6 +336,8 @@ class ExpiryAndLimits:
     def before_deliveries(self, now: int) -> None:
         """Release due retries and deferred dead letters, and enable expiry checks for this event loop iteration."""
         self._now = now
+        if self._dispatcher.recipients is not None:
+            self._dispatcher.recipients.order.now = now
         while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
             self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
         while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
@@ -365,6 +373,8 @@ class ExpiryAndLimits:
             self._remove_dead_lettered(self._pending_dead_letters)
             self._pending_dead_letters.clear()
         has_more = False
+        if dispatcher.recipients is not None and self._has_dead_letter_capacity:
+            has_more = self._expire_behind_head(dispatcher.recipients)
         if dispatcher.expired:
             self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
@@ -381,6 +391,24 @@ class ExpiryAndLimits:
         if self.settings.expires is not None:
             self._check_queue_expiry(self.settings.expires, count_consumers())
         return has_more
+
+    def _expire_behind_head(self, recipients: Recipients) -> bool:
+        """Add the expired messages of all recipients to ``Dispatcher.expired``. Return whether work remains."""
+        dispatcher = self._dispatcher
+        if dispatcher.check_expiry is None:
+            self.expiry_index = None
+            return False
+        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self._expiry)
+        for position in index.take_expired(self._now, min(recipients.cursor, self._first_unoffered)):
+            if position is not None and position in dispatcher.held:
+                index.add(position, self._now + INDEX_INTERVAL_MS)  # It may be requeued.
+            elif position is not None:
+                dispatcher.expired += dispatcher.settle(None, [(position, position + 1)])
+                recipients.remove(position)
+            if dispatcher.is_out_of_time():
+                return True
+        self.due = min(self.due, index.due)
+        return False
 
     def _drop_from_recipients(self, recipients: Recipients, done: bool) -> bool:
         """Drop the messages that are over their recipient's limit or obsolete. Return whether work remains."""
@@ -420,7 +448,9 @@ class ExpiryAndLimits:
             is_leaving = oldest in self._dispatcher.settling or oldest in self._state.dying
             if self._eviction_count.bit_length() <= doublings and not is_leaving:
                 self._eviction_count += 1
-                self._evict(recipients, read_recipient(recipients.read_header(oldest)))
+                self._evict(
+                    recipients, read_recipient(recipients.read_header(oldest)).removesuffix(PAGE_SUFFIX)
+                )
                 self._purge(self._dispatcher.settle(None, [(oldest, oldest + 1)]))
 
     def _evict(self, recipients: Recipients, key: bytes) -> None:
@@ -494,28 +524,31 @@ class ExpiryAndLimits:
         messages = self._read(entry)
         age = self._now - messages.stamp
         ttl = self.settings.ttl
-        if not messages.flags & EXPIRATION:
+        if not (messages.flags & EXPIRATION or self.settings.has_recipients):
             return end, ttl is not None and age >= ttl
         ttls = self._message_ttls(entry, messages)
-        is_expired = age >= _effective_ttl(ttls[first - base], ttl)
+        is_expired = age >= ttls[first - base]
         stop = first + 1
-        while stop < end and (age >= _effective_ttl(ttls[stop - base], ttl)) is is_expired:
+        while stop < end and (age >= ttls[stop - base]) is is_expired:
             stop += 1
         return stop, is_expired
 
     def _expiry(self, position: int) -> int:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
-        message_ttl = (
-            self._message_ttls(entry, messages)[position - base] if messages.flags & EXPIRATION else None
-        )
-        return messages.stamp + _effective_ttl(message_ttl, self.settings.ttl)
+        if not (messages.flags & EXPIRATION or self.settings.has_recipients):
+            return messages.stamp + _effective_ttl(None, self.settings.ttl)
+        return messages.stamp + self._message_ttls(entry, messages)[position - base]
 
-    def _message_ttls(self, entry: int, messages: EntryMessages) -> list[int | None]:
-        """Return the per-message TTLs (ms) of a log entry, with None for a message that has none."""
+    def _message_ttls(self, entry: int, messages: EntryMessages) -> list[int]:
+        """Return the TTLs (ms) of a log entry's messages. The queue's does not apply to pages of retained ones."""
         ttls = self._expirations.get(entry)
         if ttls is None:
-            ttls = [_expiration(header) for _, header in messages.routes_and_headers(messages.count)]
+            ttl, ttls = self.settings.ttl, []
+            may_have_pages = ttl is not None and self.settings.has_recipients
+            for _, header in messages.routes_and_headers(messages.count):
+                is_page = may_have_pages and read_recipient(header).endswith(PAGE_SUFFIX)
+                ttls.append(_effective_ttl(_expiration(header), None if is_page else ttl))
             self._expirations[entry] = ttls
             if len(self._expirations) > 4:
                 self._expirations.popitem(last=False)

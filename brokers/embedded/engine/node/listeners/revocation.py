@@ -181,7 +181,8 @@ class Revocation:
                 pending = Binding(vhost.name, source, ResourceKind.QUEUE, target.name, bind.routing_key)
                 check_binding_source(allowed, vhost, pending)
             yield
-        for subscription in tuple(vhost.mqtt.subscriptions.get(allowed.client_id or "", ())):
+        client_id = allowed.client_id and vhost.mqtt.resolve_client_id(connection.user, allowed.client_id)
+        for subscription in tuple(vhost.mqtt.subscriptions.get(client_id or "", ())):
             check_binding_source(allowed, vhost, subscription.to_binding(vhost.name))
             yield
         for queue in state.queues_of_connection(owner):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.core.metadata.mqtt import get_client_id, is_persistent
 from brokers.embedded.engine.core.mqtt import topics
 from brokers.embedded.engine.core.pacing import STEP_S
-from brokers.embedded.engine.core.queue.recipients import encode_recipient
+from brokers.embedded.engine.core.queue.recipients import decode_recipient, encode_recipient
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Orphans:
                 replica = self._find_replica(vhost, name)
                 recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
                 for key in () if recipients is None else list(recipients.backlogs):
-                    recipient = key.decode("utf-8", "surrogateescape")
+                    recipient = decode_recipient(key)
                     if recipients and recipients.peek(key) and not vhost.mqtt.has_recipient(recipient):
                         since = self._unknown_since[vhost.name, recipient] = previous.get(
                             (vhost.name, recipient), now

@@ -4,33 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.api.base import Command
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.client import CompletionCallback
 from brokers.embedded.engine.core.metadata.changes.mqtt import SaveRetainedFilters
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
+from brokers.embedded.engine.core.mqtt.packets import MqttError, Reason
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
+from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
+    from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
     from brokers.embedded.engine.node.layers import ClusterLayer
 
 SUBACK_TIMEOUT_S = 1.0
-"""Maximum time that SUBACK waits for the first page."""
-MAX_BACKLOG_BYTES = 256 << 10
-"""A page is enqueued if the session has less than this ready, or once the client has received what was ready."""
+"""Maximum time that SUBACK waits for the first page, if the retained messages can be read."""
+UNAVAILABLE_TIMEOUT_S = 5.0
+"""If they cannot be read for this much longer, the connection is closed instead."""
 MAX_FILTERS_PER_PAGE: Final = 256
-MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
+MIN_PAUSE_S, MAX_PAUSE_S = 0.005, 1.0
 """The pause between two pages. It doubles while there is no progress."""
 
-Result = TypeVar("Result")
 _log = logging.getLogger(__name__)
 
 
@@ -38,6 +40,7 @@ _log = logging.getLogger(__name__)
 class _Cursor:
     subscription: Subscription
     after: str = ""
+    has_awaited_routed: bool = False
 
 
 @dataclass(slots=True)
@@ -51,74 +54,113 @@ class _Feed:
     """By topic filter."""
     on_suback: CompletionCallback | None = None
     is_paused: bool = False
-    awaited_count: int | None = None
-    """The consumer's number of deliveries at which it has received the backlog that delays the next page."""
+    """True while the next page waits for the client or for the end of an alarm."""
 
     def prune(self) -> None:
         current = self.client.vhost.mqtt.subscriptions.get(self.client.client_id, {})
         self.cursors = {name: item for name, item in self.cursors.items() if item.subscription in current}
 
-    def acknowledge(self) -> None:
-        """Allow SUBACK. A persistent session first records the unfinished filters for its next connection."""
-        client, done, self.on_suback = self.client, self.on_suback, None
-        if done is None or client.connection.is_released:
-            return
-        if client.is_persistent and self.cursors:
-            self.is_recorded = True
-            checksums = tuple(item.subscription.checksum for item in self.cursors.values())
-            client.service.submit(SaveRetainedFilters(*client.scope, checksums), done)
+    def record(self, done: CompletionCallback = lambda refusal: None) -> None:
+        """Store the progress of a persistent session, for its next connection.
+
+        A refusal only means that the session no longer belongs to this connection.
+        """
+        client, cursors = self.client, list(self.cursors.values())
+        if client.is_persistent and (cursors or self.is_recorded):
+            self.is_recorded, checksums = bool(cursors), tuple(item.subscription.checksum for item in cursors)
+            change = SaveRetainedFilters(*client.scope, checksums, cursors[0].after if cursors else "")
+            client.service.submit(change, done)
         else:
             done(None)
 
+    def acknowledge(self, error: AmqpError | None = None) -> None:
+        """Record the progress. Then allow SUBACK, or report the ``error`` instead."""
+        done, self.on_suback = self.on_suback, None
+        if done is None or self.client.connection.is_released:
+            self.record()
+        else:
+            self.record(lambda refusal: done(refusal or error))
+
 
 class RetainedCopies:
-    def __init__(self, cluster: ClusterLayer) -> None:
-        self._scheduler, self._calls = cluster.scheduler, cluster.calls
-        self._feeds: dict[MqttFrontEnd, tuple[_Feed, asyncio.Task[None]]] = {}
-        self._barriers: dict[str, asyncio.Task[None]] = {}
-        """By virtual host. Pages share a barrier until it starts."""
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        lost_nodes: LostNodes,
+        start_task: Callable[[Coroutine[None, None, None]], None],
+    ) -> None:
+        self._scheduler, self._calls, self._me = cluster.scheduler, cluster.calls, cluster.local.me.id
+        self._metadata, self._lost_nodes, self._start = cluster.metadata, lost_nodes, start_task
+        self._feeds: dict[MqttFrontEnd, _Feed] = {}
+        self._barriers: dict[str, asyncio.Task[bool]] = {}
+        """By virtual host. Callers share a barrier until it starts."""
 
     def add(
-        self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
+        self,
+        client: MqttFrontEnd,
+        subscriptions: Sequence[Subscription],
+        done: CompletionCallback,
+        after: str,
     ) -> None:
         """See ``SessionService.copy_retained``. A repeated filter starts from the beginning."""
-        loop, session = self._scheduler.loop, client.vhost.mqtt.sessions.get(client.client_id)
+        session = client.vhost.mqtt.sessions.get(client.client_id)
         if client not in self._feeds:
             is_recorded = session is not None and bool(session.retained_filters)
             if RETAINED_QUEUE not in client.vhost.queues and not is_recorded:
                 done(None)
                 return
-            feed = _Feed(client, is_recorded)
-            self._feeds[client] = feed, loop.create_task(self._run(feed))
+            self._feeds[client] = _Feed(client, is_recorded)
+            self._start(self._run(self._feeds[client]))
             client.deliveries.expected_retained = max(0, client.deliveries.expected_retained)
             client.deliveries.is_copying_retained = True
-        feed = self._feeds[client][0]
-        feed.cursors |= {item.topic_filter: _Cursor(item) for item in subscriptions}
+        feed = self._feeds[client]
+        for number, item in enumerate(subscriptions):
+            feed.cursors[item.topic_filter] = _Cursor(item, "" if number else after)
         feed.prune()
         feed.on_suback = done
-        if feed.is_paused:
-            feed.acknowledge()
-        else:
-            loop.call_later(SUBACK_TIMEOUT_S, lambda: feed.acknowledge() if feed.on_suback is done else None)
+        self._scheduler.loop.call_later(
+            0 if feed.is_paused else SUBACK_TIMEOUT_S, self._stop_waiting, feed, done
+        )
+
+    def _stop_waiting(self, feed: _Feed, done: CompletionCallback | None) -> None:
+        if done is not None and feed.on_suback is done:
+            self._start(self._acknowledge_if_readable(feed, done))
+
+    async def _acknowledge_if_readable(self, feed: _Feed, done: CompletionCallback) -> None:
+        """Allow SUBACK before the first page, but do not let an unavailable queue look empty."""
+        connection, pause_s, error = feed.client.connection, MIN_PAUSE_S, None
+        command = api.GetRetainedVersion(vhost=connection.vhost, name=RETAINED_QUEUE)
+        try:
+            async with asyncio.timeout(UNAVAILABLE_TIMEOUT_S):
+                while feed.on_suback is done and not connection.is_released:
+                    with suppress(ControlError):  # The timeout reports it.
+                        await self._calls.call_node(self._me, command)
+                        break
+                    await asyncio.sleep(pause_s := min(MAX_PAUSE_S, 2 * pause_s))
+        except TimeoutError:
+            error = MqttError(
+                Reason.UNSPECIFIED_ERROR, f"queue '{RETAINED_QUEUE}' is unavailable; try again later"
+            )
+        if feed.on_suback is done:
+            feed.acknowledge(error)
 
     async def _run(self, feed: _Feed) -> None:
         client, connection, pause_s = feed.client, feed.client.connection, MIN_PAUSE_S
         try:
             while (feed.cursors or feed.on_suback) and not connection.is_released:
+                has_progress, done = False, feed.on_suback
                 try:
-                    has_progress = await self._has_room(feed) and await self._copy_page(feed)
+                    was_paused, feed.is_paused = feed.is_paused, not await self._has_room(client)
+                    if feed.is_paused and not was_paused:
+                        self._stop_waiting(feed, feed.on_suback)
+                    has_progress = not feed.is_paused and await self._copy_page(feed)
                 except ControlError as error:
                     _log.debug("the retained messages for %r are delayed: %s", client.client_id, error.text)
-                    has_progress = False
+                if has_progress and feed.on_suback in (done, None):
+                    feed.acknowledge()  # The client's next SUBSCRIBE may add cursors during this call.
                 pause_s = MIN_PAUSE_S if has_progress else min(MAX_PAUSE_S, 2 * pause_s)
-                feed.is_paused = bool(feed.cursors)
-                feed.acknowledge()  # The client's next SUBSCRIBE may add cursors during this call.
-                if feed.is_paused:
+                if feed.cursors or not has_progress:
                     await asyncio.sleep(pause_s)
-                feed.is_paused = False
-            if feed.is_recorded and not feed.cursors:
-                # A refusal only means that the session no longer belongs to this connection.
-                client.service.submit(SaveRetainedFilters(*client.scope, ()), lambda refusal: None)
         except AmqpError as error:  # The virtual host was deleted.
             connection.fail(error)
         except Exception as error:
@@ -127,34 +169,30 @@ class RetainedCopies:
             client.deliveries.is_copying_retained = False
             del self._feeds[client]
 
-    async def _has_room(self, feed: _Feed) -> bool:
-        client, connection = feed.client, feed.client.connection
+    async def _has_room(self, client: MqttFrontEnd) -> bool:
+        """Return whether the client has taken the previous page, and the next one can be stored."""
+        connection = client.connection
         if client.is_persistent and connection.broker.flow.blocks(connection.vhost):
             return False
-        if (
-            not client.may_have_backlog
-            or (consumer := connection.channel.consumers.get(client.session_id)) is None
-        ):
+        if not client.may_have_backlog or client.session_id not in connection.channel.consumers:
             return True
-        if feed.awaited_count is None or consumer.delivered < feed.awaited_count:
-            command = api.MeasureMqttBacklog(
-                vhost=connection.vhost, name=client.own_queue, session=client.session_id
-            )
-            count, size = await self._call(command)
-            if size >= MAX_BACKLOG_BYTES:
-                feed.awaited_count = feed.awaited_count or consumer.delivered + count
-                return False
-        feed.awaited_count = None
-        return True
+        command = api.MeasureMqttPage(
+            vhost=connection.vhost, name=client.own_queue, session=client.session_id
+        )
+        return not await self._calls.call_node(self._me, command)
 
     async def _copy_page(self, feed: _Feed) -> bool:
         """Enqueue the next page. Return whether a cursor has advanced."""
         client, vhost = feed.client, feed.client.connection.vhost
         # The barrier does not cover subscriptions that are added while it runs. Only the first cursor has advanced.
         cursors = list(islice(feed.cursors.values(), MAX_FILTERS_PER_PAGE))
-        if vhost not in self._barriers:
-            self._barriers[vhost] = self._scheduler.loop.create_task(self._await_retained(vhost))
-        await self._barriers[vhost]
+        if not all(item.has_awaited_routed for item in cursors):
+            # A message that was routed before the subscription must be stored by now, or else cause a doubt.
+            late_at = self._scheduler.now() + 1.5 * MAX_SKEW_MS / 1000
+            if not await self.await_routed(vhost):
+                await asyncio.sleep(late_at - self._scheduler.now())
+            for item in cursors:
+                item.has_awaited_routed = True
         if client.connection.is_released:
             return False
         if RETAINED_QUEUE not in client.vhost.queues:
@@ -167,9 +205,8 @@ class RetainedCopies:
         subscriptions, after = [item.subscription for item in cursors], cursors[0].after
         # A failed call may store a page too.
         had_backlog, client.may_have_backlog = client.may_have_backlog, True
-        page = await self._call(
-            api.CopyRetained(vhost=vhost, name=RETAINED_QUEUE, subscriptions=subscriptions, after=after)
-        )
+        command = api.CopyRetained(vhost=vhost, name=RETAINED_QUEUE, subscriptions=subscriptions, after=after)
+        page = await self._calls.call_node(self._me, command)
         client.may_have_backlog = had_backlog or page["count"] > 0
         client.deliveries.expected_retained += page["count"]
         for number, item in enumerate(cursors[: page["finished"] + 1]):
@@ -179,13 +216,13 @@ class RetainedCopies:
                 del feed.cursors[item.subscription.topic_filter]
         return page["finished"] > 0 or page["after"] != after
 
-    async def _call(self, command: Command[Result]) -> Result:
-        return command.parse_result(await self._calls.call(command.method, command.to_params()))
+    async def await_routed(self, vhost: str) -> bool:
+        """Wait briefly for the retained messages that any node has routed. Return whether all are committed."""
+        if vhost not in self._barriers:
+            self._barriers[vhost] = self._scheduler.loop.create_task(self._run_barrier(vhost))
+        return await asyncio.shield(self._barriers[vhost])
 
-    async def _await_retained(self, vhost: str) -> None:
-        """Wait for the retained messages that any node has routed before it knew the new subscriptions.
-
-        A subscriber would otherwise get neither the message nor its retained copy, and keep the previous value.
-        """
+    async def _run_barrier(self, vhost: str) -> bool:
         del self._barriers[vhost]
-        await self._calls.call_all(api.AwaitRetained(vhost=vhost))
+        results, _ = await self._calls.call_all(api.AwaitRetained(vhost=vhost))
+        return all(results.get(node, self._lost_nodes.is_lost(node)) for node in self._metadata.state.nodes)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -23,9 +24,11 @@ from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
 from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
+from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.engine.core.routing.topic import TopicTrie
+from brokers.embedded.engine.node.mqtt.corrections import resolve_doubts
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
 from brokers.embedded.engine.node.mqtt.orphans import Orphans
 from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
@@ -47,6 +50,7 @@ BYTES_PER_WEIGHT: Final = 4096
 LEVELS_PER_WEIGHT: Final = 32
 WILL_WAIT_S: Final = 2.0
 """Maximum wait for a client's previous will, so that an unavailable queue does not block its login."""
+LEASE_CHECK_INTERVAL_MS: Final = 100
 
 
 def weigh(change: SessionChange) -> int:
@@ -85,17 +89,48 @@ class MqttSessions:
         self.on_superseded: dict[tuple[str, str], tuple[str, Callable[[], None]]] = {}
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
         self._scheduler, self._clock = cluster.scheduler, cluster.clock
-        self._broker = broker
+        self._cluster, self._broker = cluster, broker
         self._changes: FairQueue[tuple[SessionChange, CompletionCallback]] = FairQueue()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
-        self._retained = RetainedCopies(cluster)
-        self._expiry = SessionExpiry(
-            cluster, queues, lost_nodes, self.submit, self.settings.max_session_expiry_s
-        )
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._doubting: set[RetainedOrder] = set()
+        self._served_until: dict[str, int] = {}
+        """The last time (ms) at which each process had a lease, by the prefix of its connection IDs."""
+        self._first_checked_at = self._checked_at = 0
+        self._retained = RetainedCopies(cluster, lost_nodes, self.start_task)
+        self._expiry = SessionExpiry(cluster, queues, lost_nodes, self)
         self._orphans = Orphans(cluster, queues)
-        cluster.scheduler.on_tick(Phase.REQUESTS, self._resume_will_waiters)
+        queues.on_retained_doubt = self._on_doubt
+        cluster.scheduler.on_tick(Phase.REQUESTS, self._resume_will_waiters, self._check_leases)
+
+    def start_task(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks.add(task := self._scheduler.loop.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+
+    def _on_doubt(self, vhost: str, order: RetainedOrder) -> None:
+        async def resolve() -> None:
+            try:
+                await resolve_doubts(self._cluster, self._retained, vhost, order)
+            finally:
+                self._doubting.remove(order)
+
+        if order not in self._doubting:
+            self._doubting.add(order)
+            self.start_task(resolve())
+
+    def _check_leases(self) -> None:
+        if self._clock.in_use and abs((now := self.now()) - self._checked_at) >= LEASE_CHECK_INTERVAL_MS:
+            self._first_checked_at, self._checked_at = self._first_checked_at or now, now
+            for node in self.metadata.state.nodes.values():
+                if self._cluster.lease.may_route(node.id):
+                    self._served_until[f"{node.boot:016x}"] = now
+
+    def get_end_time(self, connection_id: str) -> int:
+        # No other node accepts a connection before that lease has ended, so a returning device is always later.
+        served_until = self._served_until.get(connection_id.partition("-")[0], self._first_checked_at)
+        return served_until if served_until < self._checked_at else self.now()
 
     def create_front_end(self, connection: TranslatedConnection) -> FrontEnd:
         # Imported on demand, to save the memory of nodes without MQTT clients.
@@ -195,6 +230,10 @@ class MqttSessions:
                 self._broker.slice.run(partial(done, None), vhost=vhost)
 
     def copy_retained(
-        self, client: MqttFrontEnd, subscriptions: Sequence[Subscription], done: CompletionCallback
+        self,
+        client: MqttFrontEnd,
+        subscriptions: Sequence[Subscription],
+        done: CompletionCallback,
+        after: str = "",
     ) -> None:
-        self._retained.add(client, subscriptions, done)
+        self._retained.add(client, subscriptions, done, after)

@@ -27,6 +27,7 @@ from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST, Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
+from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
@@ -119,6 +120,8 @@ class Queues:
         """The replicas whose size may have changed. ``Shares`` clears it."""
         self.on_growth: Callable[[], object] = bool
         """Called whenever this node's leaders have proposed ``GROWTH_CHECK_BYTES``."""
+        self.on_retained_doubt: Callable[[str, RetainedOrder], None] = lambda vhost, order: None
+        """Called with a virtual host when the leader of one of its MQTT queues has a new doubt."""
         self._proposed_bytes = 0
         self._delivery_deadline = 0.0
         """0 until the first delivery of an event loop iteration."""
@@ -571,6 +574,8 @@ class Queues:
         leader.dispatcher.is_out_of_time = self._is_slice_over
         if leader.dispatcher.recipients is not None and info is not None:
             leader.dispatcher.recipients.find_user = partial(self._find_mqtt_user, info.vhost)
+            if not is_read_only:
+                leader.dispatcher.recipients.order.on_doubt = partial(self.on_retained_doubt, info.vhost)
         self._awaiting_resume.add(replica.group)
         self.changed_groups.add(replica.group)
         self.unmeasured[replica.group] = None

@@ -125,7 +125,11 @@ class QueueReplica:
 
     def memory_bytes(self) -> int:
         """Return a lower bound for the memory of this replica's messages and indexes."""
-        return self.state.memory_bytes() + self._cached_bytes
+        size, leader = self.state.memory_bytes() + self._cached_bytes, self.leader
+        if leader is not None and leader.dispatcher.recipients is not None:
+            size += leader.dispatcher.recipients.order.memory_bytes
+            size += 0 if leader.limits.expiry_index is None else leader.limits.expiry_index.memory_bytes
+        return size
 
     def count_owned_bytes(self) -> int:
         """Return the memory that only removing messages can free. Caches and the history's index are left out."""

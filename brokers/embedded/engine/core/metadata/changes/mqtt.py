@@ -33,6 +33,7 @@ from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Binding, Definition
 from brokers.embedded.engine.core.metadata.topology_size import check_growth
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.mqtt.topics import unqualify_client_id
 
 MAX_SUBSCRIPTIONS: Final = 10_000
 """The limit for one session."""
@@ -58,11 +59,15 @@ class Connect(SessionChange, frozen=True):
 
     session: Session
     is_clean_start: bool
+    ended_at: int = 0
+    """As in ``Disconnect``, for the connection that is taken over."""
 
 
 class Disconnect(SessionChange, frozen=True):
     has_will: bool = True
     expiry_s: int | None = None
+    ended_at: int = 0
+    """When the connection ended (ms), or 0 for the time of the command."""
 
 
 class Subscribe(SessionChange, frozen=True):
@@ -70,6 +75,7 @@ class Subscribe(SessionChange, frozen=True):
 
     added: Sequence[Subscription] = ()
     removed_filters: Sequence[str] = ()
+    wants_retained: bool = False
 
 
 class SaveExchanges(SessionChange, frozen=True):
@@ -78,6 +84,7 @@ class SaveExchanges(SessionChange, frozen=True):
 
 class SaveRetainedFilters(SessionChange, frozen=True):
     checksums: tuple[int, ...]
+    after: str = ""
 
 
 class Expire(SessionChange, frozen=True):
@@ -162,6 +169,9 @@ class SessionEditor:
             raise errors.not_found(f"the MQTT session of client '{client_id}' has ended")
         elif isinstance(change, Subscribe):
             self._subscribe(session, change)
+            if change.wants_retained:
+                mqtt.subscribed_at = max(now_ms, mqtt.subscribed_at + 1)
+                mqtt.store(client_id, replace(session, subscribed_at=mqtt.subscribed_at))
             return
         elif isinstance(change, SaveExchanges):
             added_bytes = change.exchanges.size - session.exchanges.size
@@ -172,7 +182,9 @@ class SessionEditor:
             mqtt.store(client_id, replace(session, exchanges=change.exchanges))
             return
         elif isinstance(change, SaveRetainedFilters):
-            mqtt.store(client_id, replace(session, retained_filters=change.checksums))
+            mqtt.store(
+                client_id, replace(session, retained_filters=change.checksums, retained_after=change.after)
+            )
             return
         elif isinstance(change, Delete):
             self.end(client_id)
@@ -182,6 +194,8 @@ class SessionEditor:
 
     def _connect(self, change: Connect, previous: Session | None, now_ms: int) -> None:
         client_id, session = change.client_id, replace(change.session, is_connected=True, changed_at=now_ms)
+        if self._mqtt.resolve_client_id(session.user, unqualify_client_id(client_id)) != client_id:
+            raise errors.resource_locked(f"the owner of the client ID '{client_id}' has changed")
         added_bytes = session.size - (previous.size - previous.exchanges.size if previous else 0)
         is_essential = previous is not None and added_bytes <= GUARANTEED_WILL_BYTES
         if previous is not None and previous.will is not None and client_id in self._mqtt.due_wills:
@@ -192,16 +206,23 @@ class SessionEditor:
         )
         if previous is not None and (previous.changed_at or not is_persistent(previous.id)):
             # A takeover ends the previous connection like any other loss (section 3.1.4).
-            disconnect = Disconnect(change.vhost, client_id, previous.connection)
+            disconnect = Disconnect(change.vhost, client_id, previous.connection, ended_at=change.ended_at)
             self._expire(client_id, _advance(previous, disconnect, now_ms), now_ms)
         if change.is_clean_start:
             self.end(client_id)
         if (previous := self._mqtt.find(client_id)) is not None:
             if previous.is_ended:
                 raise errors.resource_locked(f"the previous session of client '{client_id}' is being removed")
-            salt = previous.salt or session.salt
-            session = replace(session, id=previous.id, salt=salt, exchanges=previous.exchanges)
-            session = replace(session, retained_filters=previous.retained_filters)
+            session = replace(
+                previous,
+                connection=session.connection,
+                is_connected=True,
+                user=session.user,
+                expiry_s=session.expiry_s,
+                changed_at=now_ms,
+                salt=previous.salt or session.salt,
+                will=session.will,
+            )
         self._mqtt.store(client_id, session)
 
     def _expire(self, client_id: str, session: Session, now_ms: int) -> None:
@@ -270,11 +291,12 @@ def _advance(session: Session, change: Disconnect | Expire, now_ms: int) -> Sess
         return replace(session, changed_at=now_ms, expiry_s=expiry_s)
     if isinstance(change, Expire) or not session.is_connected:
         return session
+    will = session.will if change.has_will else None
     return replace(
         session,
         is_connected=False,
         changed_at=now_ms,
-        will=session.will if change.has_will else None,
+        will=will and replace(will, ended_at=max(session.changed_at, change.ended_at or now_ms)),
         expiry_s=session.expiry_s if change.expiry_s is None else change.expiry_s,
     )
 

@@ -1,0 +1,130 @@
+"""The order of a topic's retained messages. See decision 0133.
+
+The queue of the retained messages keeps the value that ``Version.replaces`` selects. Subscribers get their messages
+through other queues, possibly in another order. Each queue's leader therefore notes its *doubts* that a session has
+ended with that value, and ``node.mqtt.corrections`` resolves them.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from brokers.embedded.engine.core.amqp.properties import decode_selected_headers
+from brokers.embedded.engine.core.amqp.table import Table
+
+RETAINED_AT_HEADER: Final = "x-mqtt-retained-at"
+"""Present if the message was published with the retain flag. Times are cluster time in Unix milliseconds."""
+VERSION_HEADER: Final = "x-mqtt-version"
+"""The other fields of its ``Version``."""
+WILL_SEQUENCE: Final = 1 << 62
+MAX_SKEW_MS: Final = 500
+"""The nodes' clocks may differ by this much, so they cannot order messages that are closer."""
+MAX_DOUBT_AGE_MS: Final = 60_000
+"""A new leader assumes that its predecessor has resolved the doubts about older messages."""
+MAX_TOPICS, MAX_DOUBTS = 16_384, 65_536
+ITEM_BYTES: Final = 500
+"""The memory of one topic or doubt."""
+
+
+class Version(NamedTuple):
+    at: int
+    """When a node received the message or, for a will, when the connection ended. 0 if it is unknown."""
+    connection: str = ""
+    sequence: int = 0
+    """Increases with each message of the connection, and is ``WILL_SEQUENCE`` for its will."""
+    routed_at: int = 0
+    subscribed_at: int = 0
+    """``MqttState.subscribed_at`` when the message was routed. Later subscriptions did not get it."""
+
+    @classmethod
+    def read(cls, header: bytes) -> Version:
+        headers = decode_selected_headers(header, (RETAINED_AT_HEADER, VERSION_HEADER))
+        match headers.get(RETAINED_AT_HEADER), headers.get(VERSION_HEADER):
+            case int(at), [str(connection), int(sequence), int(routed_at), int(subscribed_at)]:
+                return cls(int(at), connection[:64], int(sequence), int(routed_at), int(subscribed_at))
+            case int(at), _:
+                return cls(int(at))
+        return cls(0)
+
+    def to_headers(self) -> Table:
+        return {RETAINED_AT_HEADER: self.at, VERSION_HEADER: list(self[1:])}
+
+    def has_source_of(self, other: Version) -> bool:
+        return self.connection == other.connection != ""
+
+    def follows(self, other: Version, skew_ms: int = 0) -> bool:
+        """Return whether this is ``other`` or a later message, even if the clocks differ by ``skew_ms``."""
+        if self.has_source_of(other):
+            return self.sequence >= other.sequence
+        return self == other or self.at - skew_ms - (self.sequence == WILL_SEQUENCE) >= other.at
+
+    def is_late(self, stored_at: int) -> bool:
+        return self.sequence == WILL_SEQUENCE or 0 < self.at < stored_at - MAX_SKEW_MS
+
+    def replaces(self, current: Version, stored_at: int) -> bool:
+        """Return whether this message is newer. One that has arrived promptly counts from its arrival."""
+        return self.follows(current) or not (self.has_source_of(current) or self.is_late(stored_at))
+
+
+class _Topic(NamedTuple):
+    version: Version
+    is_deleted: bool = False
+    rival_at: int = 0
+    """The time of the latest message that has another source than ``version``."""
+
+
+class RetainedOrder:
+    """The newest version of the topics that a queue's leader has seen most recently, and its doubts."""
+
+    def __init__(self) -> None:
+        self.now = 0
+        self.on_doubt: Callable[[RetainedOrder], None] = lambda order: None
+        self.topics: OrderedDict[bytes, _Topic] = OrderedDict()
+        self.doubts: OrderedDict[tuple[bytes, bytes], tuple[Version, int]] = OrderedDict()
+        """By routing key and session, oldest first: the version of its last message, and when that was stored.
+
+        An empty session stands for those that have subscribed while the message was on its way.
+        """
+
+    @property
+    def memory_bytes(self) -> int:
+        return ITEM_BYTES * (len(self.topics) + len(self.doubts))
+
+    def on_value(self, key: bytes, version: Version, stored_at: int, is_deleted: bool) -> None:
+        """Handle a new value in the queue of the retained messages."""
+        self._remember(key, _Topic(version, is_deleted))
+        # A new subscription waits for the messages in transit, but only for this long.
+        self._set_doubt(key, b"", version, stored_at, 0 < version.routed_at < stored_at - MAX_SKEW_MS)
+
+    def on_copy(self, key: bytes, session: bytes, version: Version, stored_at: int, is_live: bool) -> None:
+        """Handle a message in a session queue. It ``is_live`` unless it was read from the retained messages."""
+        newest, _, rival_at = self.topics.get(key) or _Topic(version)
+        if version != newest and not version.has_source_of(newest):
+            rival_at = max(rival_at, min(version.at, newest.at))
+        is_newest = version.follows(newest)
+        self._remember(key, _Topic(version if is_newest else newest, rival_at=rival_at))
+        is_contested = not is_newest or version.at < rival_at + MAX_SKEW_MS
+        self._set_doubt(
+            key, session, version, stored_at, is_contested or (is_live and version.is_late(stored_at))
+        )
+
+    def _remember(self, key: bytes, topic: _Topic) -> None:
+        self.topics[key] = topic
+        self.topics.move_to_end(key)
+        if len(self.topics) > MAX_TOPICS:
+            self.topics.popitem(last=False)
+
+    def _set_doubt(
+        self, key: bytes, session: bytes, version: Version, stored_at: int, has_doubt: bool
+    ) -> None:
+        self.doubts.pop((key, session), None)
+        if has_doubt and stored_at > self.now - MAX_DOUBT_AGE_MS:
+            self.add_doubt(key, session, version, stored_at)
+            self.on_doubt(self)
+
+    def add_doubt(self, key: bytes, session: bytes, version: Version, stored_at: int) -> None:
+        self.doubts.setdefault((key, session), (version, stored_at))
+        if len(self.doubts) > MAX_DOUBTS:
+            self.doubts.popitem(last=False)

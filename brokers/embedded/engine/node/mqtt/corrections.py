@@ -1,0 +1,87 @@
+"""Resolves the doubts of this node's MQTT queues (``core.mqtt.versions``) by resending current retained values."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.metadata.mqtt import get_client_id
+from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
+from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, RetainedOrder, Version
+from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.embedded.engine.node.pacing import Pacer
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
+
+QUIET_MS = 2 * MAX_SKEW_MS
+"""A doubt waits for this long, because the topic's next message usually ends it."""
+BATCH_SIZE: Final = 64
+MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
+
+_log = logging.getLogger(__name__)
+
+
+async def resolve_doubts(
+    cluster: ClusterLayer, retained: RetainedCopies, vhost: str, order: RetainedOrder
+) -> None:
+    """Return when a queue has no more doubts."""
+    pause_s, pacer = MIN_PAUSE_S, Pacer()
+    while order.doubts and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
+        quiet_at = cluster.clock.now() - QUIET_MS
+        if next(iter(order.doubts.values()))[1] > quiet_at or not cluster.lease.is_valid():
+            await asyncio.sleep(MIN_PAUSE_S)
+            continue
+        # The retained messages must have every value that the sessions have.
+        has_failed = not await retained.await_routed(vhost)
+        due = [
+            item
+            for item in islice(order.doubts.items(), BATCH_SIZE * (not has_failed))
+            if item[1][1] <= quiet_at
+        ]
+        for subject, _ in due:
+            del order.doubts[subject]
+        sessions: dict[tuple[bytes, Version], list[str]] = {}
+        for (key, session), (version, _) in due:
+            if session:
+                sessions.setdefault((key, version), []).append(session.decode(errors="replace"))
+                continue
+            for trie in list(virtual_host.mqtt.tries.values()):
+                for item in trie.match((key.decode(errors="replace"),), WorkBudget(1 << 62)):
+                    record = virtual_host.mqtt.sessions.get(get_client_id(item.session_id))
+                    if record is not None and record.subscribed_at > version.subscribed_at:
+                        order.add_doubt(key, item.session_id.encode(), Version(0), 0)
+                await pacer.pace()
+        commands = (
+            api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), seen=seen, sessions=names)
+            for (key, seen), names in sessions.items()
+        )
+        results = await asyncio.gather(*(_correct(cluster, command) for command in commands))
+        for (key, seen), remaining in zip(sessions, results, strict=True):
+            has_failed |= bool(remaining)
+            for name in remaining:
+                order.add_doubt(key, name.encode(), seen, 0)
+        if has_failed:
+            if pause_s < MAX_PAUSE_S <= 2 * pause_s:
+                _log.warning(
+                    "MQTT subscribers in vhost %r may have outdated retained values until its MQTT queues accept "
+                    "messages again",
+                    vhost,
+                )
+            await asyncio.sleep(pause_s)
+        pause_s = min(MAX_PAUSE_S, 2 * pause_s) if has_failed else MIN_PAUSE_S
+
+
+async def _correct(cluster: ClusterLayer, command: api.CorrectRetained) -> list[str]:
+    """Return the sessions for which the command must be repeated."""
+    try:
+        return await cluster.calls.call_node(cluster.local.me.id, command)
+    except ControlError as error:
+        _log.debug("the correction of a retained value is delayed: %s", error.text)
+        vhost = cluster.metadata.state.vhosts.get(command.vhost)
+        return list(command.sessions) if vhost is not None and RETAINED_QUEUE in vhost.queues else []
