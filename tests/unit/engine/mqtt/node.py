@@ -26,6 +26,11 @@ QUEUE = topics.REPLICATED_QUEUES[0]
 
 
 class Broker(RecordingBroker):
+    def authenticate(
+        self, connection: Connection, user: str, password: str, done: CompletionCallback
+    ) -> None:
+        super().authenticate(connection, password, password, done)  # Every user has guest's password.
+
     def resolve_once(self, *arguments: object) -> RecordingBroker:
         self.calls.append(("unique_keys", arguments[-1]))
         return self

@@ -45,15 +45,14 @@ def connect(node: Node, *topic_filters: str, receive_maximum: int = 10) -> Trans
 
 
 @pytest.mark.parametrize(("pattern", "reason"), [("^mqtt-subscription-d", 0x87), ("^mqtt-subscription-c", 0)])
-def test_ending_the_session_of_another_user_needs_permission(pattern: str, reason: int) -> None:
+def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: str, reason: int) -> None:
     node, subscription = Node(), Subscription("c#12345678", "a", 1, 0, "amq.topic", QUEUE)
-    node.cluster.client().ok(m.QueueDeclare(QUEUE, durable=True))
-    session = Session(subscription.session_id, "old", user="alice", expiry_s=60)
-    created = changes.Connect("/", "c", "", session, True), changes.Subscribe("/", "c", "old", [subscription])
-    node.cluster.commit(changes.build_command(created, 1000))
+    amqp, arguments = node.cluster.client(), dict(subscription.to_binding("/").arguments)
+    amqp.ok(m.QueueDeclare(QUEUE, durable=True))
+    amqp.ok(m.QueueBind(QUEUE, "amq.topic", "a", arguments=arguments))
     node.cluster.commit(commands.set_permissions("guest", "/", pattern, ".*", ".*"))
     assert send(node, node.connect(), CODEC.connect("c", True, 0, 10, None))[0].reason == reason
-    assert node.metadata.state.vhosts["/"].mqtt.has_recipient(session.id) == bool(reason)
+    assert node.metadata.state.vhosts["/"].mqtt.has_recipient(subscription.session_id) == bool(reason)
 
 
 def test_the_default_exchange_cannot_bypass_topic_permissions() -> None:

@@ -12,13 +12,14 @@ from brokers.embedded.engine.core.metadata import topology_size
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
 from brokers.embedded.engine.core.mqtt import messages, topics
-from brokers.embedded.engine.core.mqtt.packets import Reason
+from brokers.embedded.engine.core.mqtt.packets import Property, Reason
 from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue import recipients
 from brokers.embedded.engine.core.queue.backlogs import Backlog
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
 from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.core.session.expiry_and_limits import EVICTION_DELAY_MS
+from brokers.embedded.engine.core.session.settlements import ACK
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import QUEUE, Node
 from tests.unit.engine.mqtt.test_abuse import connect, send
@@ -48,10 +49,13 @@ class MqttQueue(Queue):
         assert self.leader.dispatcher.recipients is not None
         return self.leader.dispatcher.recipients
 
-    def add(self, recipient: str, count: int, qos: int = 1) -> None:
+    def add(self, recipient: str, count: int, qos: int = 1, expiry_s: int = 0) -> None:
         extra: Any = {recipients.RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
         body = bytes(SIZE - 200)
-        self.publish_raw([(route("e", "a"), messages.to_header(qos, {}, extra, len(body), 0), body)] * count)
+        properties = {Property.MESSAGE_EXPIRY: expiry_s} if expiry_s else {}
+        self.publish_raw(
+            [(route("e", "a"), messages.to_header(qos, properties, extra, len(body), 0), body)] * count
+        )
 
     def retain(self, client: str, *names: str, exchange: str = "e") -> None:
         header = messages.to_header(
@@ -80,7 +84,7 @@ class MqttQueue(Queue):
 
 def test_a_backlog_knows_its_exact_size() -> None:
     rng, backlog = random.Random(1), Backlog()
-    sizes = [rng.randrange(1000) for _ in range(2000)]
+    sizes = [rng.randrange(1, 1000) for _ in range(2000)]
     for position, size in enumerate(sizes):
         backlog.add(position, size, False)
         if rng.random() < 0.3:
@@ -88,6 +92,8 @@ def test_a_backlog_knows_its_exact_size() -> None:
         first = next(iter(backlog.positions))
         for returned in range(max(0, first - rng.randrange(4)), first + 1):
             backlog.add(returned, sizes[returned], True)
+        for _ in range(min(backlog.positions.size - 1, rng.choice([0, 0, 0, 1, 8]))):
+            backlog.remove(rng.choice(list(backlog.positions)))
         assert backlog.bytes == sum(sizes[item] for item in backlog.positions)
         assert backlog.oldest_bytes == sizes[next(iter(backlog.positions))]
 
@@ -99,6 +105,64 @@ def test_a_session_over_its_size_loses_only_its_own_messages(limit: dict[str, An
     queue.add("b1", 5)
     assert queue.get_positions() == {"a1": [0], "b1": [3, 4, 5]}
     assert queue.ready == 4
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 1}, {"session_count": 1}, {"message_ttl": 1000}])
+def test_the_limits_of_a_session_spare_its_page_of_retained_messages(limit: dict[str, Any]) -> None:
+    queue = MqttQueue(QUEUE, **limit)
+    queue.add("a1+retained", 3)
+    queue.add("a1", 3)
+    queue.wait(5000)
+    queue.add("a1", 1)
+    queue.attach_session("a1", 1, 10)
+    assert queue.delivered() == [0, 1, 2, 6]
+
+
+def test_the_page_of_an_ended_session_is_removed() -> None:
+    queue = MqttQueue(QUEUE)
+    queue.add("a1+retained", 3)
+    queue.recipients.discard(b"a1", 3)
+    queue.run_until_idle()
+    assert queue.state.messages == 0
+
+
+def test_expired_messages_do_not_stay_behind_an_unexpired_one() -> None:
+    queue = MqttQueue(QUEUE, max_length=3)
+    queue.add("a1", 1)
+    queue.attach_session("b1", 1, 1)
+    for recipient in ("a1", "b1", "a1", "b1"):
+        queue.add(recipient, 1, expiry_s=2)
+    queue.wait(1999)
+    assert queue.state.messages == 5
+    queue.wait(1)
+    queue.add("a1", 2)
+    assert (queue.get_positions(), queue.state.messages) == ({"a1": [0, 5, 6]}, 4)
+    queue.leader.receive(NODE, m.Detach(1, 1, True))
+    queue.run_until_idle()
+    queue.wait(1000)
+    assert queue.state.messages == 3
+
+
+def test_expired_retained_messages_do_not_stay_behind_an_unexpired_one() -> None:
+    queue = MqttQueue(topics.RETAINED_QUEUE)
+    queue.retain("a1", "first")
+    header = messages.to_header(1, {Property.MESSAGE_EXPIRY: 2}, {}, 1, 0)
+    queue.publish_raw([(route("e", "second"), header, b"x")])
+    queue.fail_over()
+    queue.wait(2000)
+    assert (queue.recipients.sorted_keys, queue.state.messages) == ([b"first"], 1)
+
+
+def test_the_expiry_index_forgets_delivered_messages() -> None:
+    queue = MqttQueue(QUEUE)
+    queue.add("a1", 5, expiry_s=3600)
+    queue.wait(1000)
+    assert (index := queue.leader.limits.expiry_index) is not None
+    assert index.memory_bytes
+    queue.attach_session("a1", 1, 5)
+    queue.settle(ACK, *range(5))
+    queue.run_until_idle()
+    assert not index.memory_bytes
 
 
 def test_a_user_over_its_size_loses_the_oldest_messages_of_its_largest_session() -> None:

@@ -5,18 +5,26 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import ConnectionSettings
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.mqtt import MqttState
+from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.mqtt import messages, topics
+from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.management import mqtt
-from brokers.embedded.engine.node.mqtt import retained
+from brokers.embedded.engine.node.cluster.rpc import Committer
+from brokers.embedded.engine.node.mqtt import corrections, retained, sessions, wills
 from brokers.embedded.engine.node_process import Node
-from tests.sim.system.mqtt.codec import Packet, Type
+from tests.sim.system.mqtt.codec import Packet, Type, Will
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.test_abuse import CODEC
@@ -27,7 +35,9 @@ Scenario = Callable[[Node, QueueLink], Awaitable[None]]
 
 
 class Client:
-    def __init__(self, node: Node, *, is_persistent: bool = True) -> None:
+    def __init__(
+        self, node: Node, name: str = "c", will: Will | None = None, *, is_persistent: bool = True
+    ) -> None:
         self.node = node
         self.packets: list[Packet] = []
         self.connection = TranslatedConnection(
@@ -40,7 +50,7 @@ class Client:
             now=0.0,
         )
         node.broker.opened(self.connection)
-        self.send(CODEC.connect("c", not is_persistent, 60 * is_persistent, 100, None))
+        self.send(CODEC.connect(name, not is_persistent, 60 * is_persistent, 100, will))
 
     def send(self, data: bytes) -> None:
         self.connection.receive(data, 0.0)
@@ -54,6 +64,11 @@ class Client:
         count = len(self.get(Type.SUBACK))
         self.send(CODEC.subscribe(1, list(topic_filters), 1))
         await until(lambda: len(self.get(Type.SUBACK)) > count)
+
+    async def retain(self, topic: str, payload: bytes) -> None:
+        count = len(self.get(Type.PUBACK))
+        self.send(CODEC.publish(topic, payload, 1, 1, True, False))
+        await until(lambda: len(self.get(Type.PUBACK)) > count)
 
     async def receive(self, count: int) -> list[bytes]:
         await until(lambda: len(self.get(Type.PUBLISH)) >= count)
@@ -80,6 +95,10 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
     monkeypatch.setattr(mqtt, "MAX_COPIED_BYTES", 1)
     monkeypatch.setattr(mqtt, "MAX_SCANNED_TOPICS", 2)
     monkeypatch.setattr(retained, "MAX_PAUSE_S", 0.02)
+    monkeypatch.setattr(corrections, "QUIET_MS", 0)
+    monkeypatch.setattr(corrections, "MIN_PAUSE_S", 0.02)
+    monkeypatch.setattr(wills, "MIN_PAUSE_S", 0.02)
+    monkeypatch.setattr(wills, "MAX_PAUSE_S", 0.04)
 
     async def main(scenario: Scenario) -> None:
         node = await node_with_queues(tmp_path, 0)
@@ -155,5 +174,175 @@ def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
         raise_disk_alarm(node, False)
         assert await client.receive(2) == [b"a", b"b"]
         await until(lambda: not node.service.metadata.state.vhost("/").mqtt.sessions["c"].retained_filters)
+
+    run(scenario)
+
+
+def test_a_resumed_session_continues_after_its_last_page(run: Callable[[Scenario], None]) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        retain(link, "abcde")
+        node.mqtt.settings = replace(node.mqtt.settings, prefetch=1)
+        await Client(node).subscribe("#")
+        await until(lambda: get_state(node).sessions["c"].retained_after == b"b".hex())
+        node.mqtt.settings = replace(node.mqtt.settings, prefetch=100)
+        assert b"".join(await Client(node).receive(5)) == b"abcde"
+
+    run(scenario)
+
+
+def test_unavailable_retained_messages_do_not_look_empty(
+    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(retained, "UNAVAILABLE_TIMEOUT_S", 0.05)
+
+    async def scenario(node: Node, link: QueueLink) -> None:
+        node.queues.fence(link.group, ValueError("damaged"))
+        (client := Client(node)).send(CODEC.subscribe(1, ["#"], 1))
+        await until(lambda: client.get(Type.DISCONNECT))
+        assert not client.get(Type.SUBACK)
+        assert get_state(node).sessions["c"].retained_filters
+
+    run(scenario)
+
+
+def test_an_unavailable_session_queue_does_not_look_absent(run: Callable[[Scenario], None]) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await Client(node).subscribe("#")
+        info = node.service.metadata.state.queue("/", topics.get_replicated_queue("c"))
+        node.queues.fence(info.group, ValueError("damaged"))
+        await until(lambda: node.queues.link(info).crashed)
+        for client in (Client(node) for _ in range(2)):
+            await until(partial(client.get, Type.DISCONNECT))
+            assert client.get(Type.CONNACK)[0].flags
+
+    run(scenario)
+
+
+def get_state(node: Node) -> MqttState:
+    return node.service.metadata.state.vhost("/").mqtt
+
+
+def publish_late(node: Node, queue: str, subscribed_at: int) -> None:
+    """Add a message that another node has routed some seconds ago."""
+    routed_at = node.clock.now() - 5000
+    extra = Version(routed_at, "other-1", 1, routed_at, subscribed_at).to_headers()
+    link = node.queues.link(node.service.metadata.state.queue("/", queue))
+    link.publishes.add(None, 0, route("amq.topic", "a"), messages.to_header(1, {}, extra, 4, 0), b"late")
+
+
+def test_a_subscriber_gets_a_value_that_was_routed_before_its_subscription_but_stored_after_it(
+    run: Callable[[Scenario], None],
+) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await (known := Client(node, "known")).subscribe("a")
+        subscribed_at = get_state(node).subscribed_at
+        await (client := Client(node)).subscribe("+")
+        publish_late(node, topics.RETAINED_QUEUE, subscribed_at)
+        assert await client.receive(1) == [b"late"]
+        await client.retain("a", b"end")
+        assert await known.receive(1) == [b"end"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("value", [b"new", b""])
+def test_a_late_message_is_followed_by_the_current_value(
+    run: Callable[[Scenario], None], value: bytes
+) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await (client := Client(node)).subscribe("a")
+        await client.retain("a", value)
+        for queue in (topics.RETAINED_QUEUE, topics.get_replicated_queue("c")):
+            publish_late(node, queue, get_state(node).subscribed_at)
+        assert await client.receive(3) == [value, b"late", value]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"), [(b"online", [b"online"]), (b"", [b""]), (None, [b"offline"])]
+)
+def test_a_delayed_will_does_not_replace_a_newer_value(
+    run: Callable[[Scenario], None], value: bytes | None, expected: list[bytes]
+) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await (watcher := Client(node, "watcher")).subscribe("a")
+        await (device := Client(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
+        device.connection.on_socket_closed()
+        await until(lambda: not get_state(node).sessions["c"].is_connected)
+        if value is not None:
+            await watcher.retain("a", value)
+        await Client(node, is_persistent=False).retain("b", b"The clean start has released the will.")
+        await until(lambda: not get_state(node).due_wills)
+        await watcher.retain("a", b"end")
+        assert await watcher.receive(3) == [b"first", *expected, b"end"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_retained", [False, True])
+def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
+    run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch, is_retained: bool
+) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await (watcher := Client(node, "watcher")).subscribe("a")
+        raise_disk_alarm(node, True)
+        monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
+        for _ in range(3):
+            device = Client(node, will=Will("a", b"offline", 1, 0, is_retained))
+            await until(partial(device.get, Type.CONNACK))
+        monkeypatch.setattr(sessions, "WILL_WAIT_S", WAIT_TIMEOUT_S)
+        device.send(CODEC.publish("a", b"online", 1, 1, is_retained, False))
+        raise_disk_alarm(node, False)
+        assert await watcher.receive(3) == [b"offline", b"offline", b"online"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("cause", ["full", "fenced"])
+def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
+    run: Callable[[Scenario], None],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    cause: str,
+) -> None:
+    monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
+
+    async def limit(node: Node, length: int) -> None:
+        policy = Policy("p", "^blocked$", "queues", 0, {"max-length": length, "overflow": "reject-publish"})
+        await Committer(node.scheduler, node.broker.topology).commit(commands.set_policy("/", policy))
+
+    async def scenario(node: Node, link: QueueLink) -> None:
+        names = "healthy", "blocked"
+        for name in names:
+            await declare(node, name)
+            await Committer(node.scheduler, node.broker.topology).await_result(
+                partial(node.broker.topology.administer, "/", m.QueueBind(name, "amq.topic", "a"))
+            )
+        healthy, blocked = (
+            node.queues.replicas[node.service.metadata.state.queue("/", name).group] for name in names
+        )
+        if cause == "full":
+            await limit(node, 0)
+        else:
+            node.queues.fence(blocked.group, ValueError("damaged"))
+        for _ in range(3):
+            await until(partial(Client(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
+        await until(
+            lambda: (
+                node.queues.links.get(blocked.group) and caplog.text.count("waits for queue 'blocked'") == 2
+            )
+        )
+        await until(lambda: healthy.state.messages == 2)
+        if cause == "full":
+            await limit(node, 10)
+            await until(lambda: blocked.state.messages == 2)
+        else:
+            await Committer(node.scheduler, node.broker.topology).commit(
+                commands.delete_queue("/", "blocked")
+            )
+        await until(lambda: not get_state(node).due_wills)
+        assert healthy.state.next_position == 2
 
     run(scenario)

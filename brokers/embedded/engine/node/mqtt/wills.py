@@ -105,7 +105,8 @@ class Wills:
             is_stored, [link], route, header, will.payload, unique_keys=[will.id.encode()]
         )
         self._cluster.scheduler.wake()
-        return await is_stored
+        # Each retry would produce another dead letter.
+        return await is_stored or (link.settings.dead_letters_rejected_publishes and not link.crashed)
 
     async def _is_outdated(self, vhost: str, key: str, version: Version) -> bool:
         """Return whether a newer retained value is known. Unlike MQTT subscribers, others get no correction."""

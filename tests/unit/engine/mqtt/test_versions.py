@@ -1,0 +1,59 @@
+"""The order of retained messages, and the doubts of a session queue."""
+
+from __future__ import annotations
+
+import pytest
+
+from brokers.embedded.engine.core.mqtt import messages
+from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, RetainedOrder, Version
+from tests.sim.system.mqtt.codec import Will
+from tests.unit.engine.mqtt.node import Node
+from tests.unit.engine.mqtt.test_abuse import CODEC, send
+
+NOW = 100_000
+
+
+@pytest.mark.parametrize(
+    ("version", "current", "is_newer"),
+    [
+        (Version(NOW - 100, "a"), Version(NOW, "b"), True),  # Its node's clock may be behind.
+        (Version(NOW - 5000, "a"), Version(NOW - 4000, "b"), False),
+        (Version(NOW - 5000, "a"), Version(NOW - 6000, "b"), True),
+        (Version(NOW, "a", WILL_SEQUENCE), Version(NOW, "b"), False),
+        (Version(NOW, "a", WILL_SEQUENCE), Version(NOW - 1, "b"), True),
+        (Version(NOW - 5000, "a", WILL_SEQUENCE), Version(NOW, "a"), True),
+        (Version(NOW, "a"), Version(NOW - 5000, "a", WILL_SEQUENCE), False),
+    ],
+)
+def test_the_newer_value_replaces_the_older_one(version: Version, current: Version, is_newer: bool) -> None:
+    assert version.replaces(current, NOW) is is_newer
+    assert Version.read(messages.to_header(1, {}, version.to_headers(), 0, 0)) == version
+
+
+@pytest.mark.parametrize(
+    ("versions", "is_live", "has_doubt"),
+    [
+        ([Version(NOW, "a", 1), Version(NOW, "a", 2)], True, False),
+        ([Version(NOW - 5000, "a"), Version(NOW, "b")], True, False),
+        ([Version(NOW - 5000, "a")], True, True),
+        ([Version(NOW - 5000, "a")], False, False),
+        ([Version(NOW, "a", 2), Version(NOW, "a", 1)], False, True),
+        ([Version(NOW - 1, "a"), Version(NOW, "b", 1), Version(NOW, "b", 2)], True, True),
+    ],
+)
+def test_only_a_late_or_contested_last_message_causes_a_doubt(
+    versions: list[Version], is_live: bool, has_doubt: bool
+) -> None:
+    order = RetainedOrder()
+    for version in versions:
+        for session in (b"first", b"second"):
+            order.on_copy(b"topic", session, version, NOW, is_live)
+    assert list(order.doubts.values()) == [(versions[-1], NOW)] * 2 * has_doubt
+
+
+def test_the_will_of_a_silent_client_counts_from_its_last_packet(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node()
+    send(node, connection := node.connect(), CODEC.connect("c", True, 0, 10, Will("a", b"", 1, 0)))
+    monkeypatch.setattr(node, "now", lambda: NOW)
+    connection.front_end.check_heartbeat(95.0)
+    assert node.metadata.state.vhosts["/"].mqtt.due_wills["c"][0].ended_at == NOW - 95_000
