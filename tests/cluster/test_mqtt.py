@@ -302,6 +302,7 @@ def test_qos_2_is_exactly_once_and_wills_are_published_when_a_node_is_killed(
     subscriber.connect(cluster.mqtt_port(victim))
     publisher = connect(victim, "publisher", is_persistent=True)
     connect(victim, "lost", lambda client: client.will_set("status", b"offline", 1, retain=True))
+    connect(victim, "renamed", lambda client: client.will_set("back", b"offline", 1, retain=True))
     expected = [b"%d" % number for number in range(300)]
     for payload in expected:
         publisher.client.publish("numbers", payload, 2)
@@ -310,6 +311,7 @@ def test_qos_2_is_exactly_once_and_wills_are_published_when_a_node_is_killed(
     cluster.kill(victim)
     for device, node in zip((subscriber, publisher), survivors, strict=True):
         assert device.connect(cluster.mqtt_port(node)).has_session
+    connect(survivors[0], "new name").publish("back", b"online", retain=True)
     for _ in expected:  # Paho may send a new message before those that it resends.
         publisher.acks.get(timeout=WAIT_TIMEOUT_S)
     publisher.client.publish("numbers", b"end", 2)
@@ -317,6 +319,8 @@ def test_qos_2_is_exactly_once_and_wills_are_published_when_a_node_is_killed(
     observer = connect(survivors[0])
     observer.subscribe("status")
     assert observer.payloads(1) == [b"offline"]
+    observer.subscribe("back")
+    assert observer.payloads(1) == [b"online"]
 
 
 def test_the_http_backend_decides_by_client_id(tmp_path: Path) -> None:

@@ -65,8 +65,8 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
     "core.mqtt.client": {"MAX_FILTERS_PER_CHANGE": (64, 1)},
     "core.mqtt.deliveries": {"SESSION_PACKET_IDS": (0x7FFF, 3, 7, 31)},
     "node.mqtt.sessions": {"MAX_COMMAND_WEIGHT": (256, 1, 3)},
-    "node.mqtt.retained": {"SUBACK_TIMEOUT_S": (1.0, 0.0, 0.05), "MAX_BACKLOG_BYTES": (256 * KIB, 1)},
-    "management.mqtt": {"MAX_COPIED_BYTES": (1024 * KIB, 1), "MAX_SCANNED_TOPICS": (8192, 1, 2)},
+    "node.mqtt.retained": {"SUBACK_TIMEOUT_S": (1.0, 0.0, 0.05)},
+    "management.mqtt": {"MAX_COPIED_BYTES": (256 * KIB, 1), "MAX_SCANNED_TOPICS": (8192, 1, 2)},
     "node.mqtt.expiry": {"SCAN_INTERVAL_MS": (60_000, 700)},
     "node.mqtt.orphans": {
         "ENDED_DELAY_S": (1.0, 0.0, 3.0),

@@ -23,7 +23,7 @@ class MqttSession:
     """Differs between the successive sessions of a client."""
     state: Literal["connected", "disconnected"]
     user: str = ""
-    """Empty after a restore or a promotion, until the client connects."""
+    """Empty if the session was adopted from bindings that name no user, until the client connects."""
     node: str = ""
     connection: str = ""
     changed_at: float | None = None

@@ -6,6 +6,7 @@ import pytest
 
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.deliveries import SESSION_PACKET_IDS
+from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue.recipients import RECIPIENT
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
 from brokers.embedded.engine.core.session import messages as m
@@ -132,7 +133,7 @@ def test_a_delayed_retained_message_does_not_replace_a_newer_one() -> None:
     queue = create_queue(topics.RETAINED_QUEUE)
     # The second message is newer, but its node's clock is a little behind. The third has waited in a partition.
     for published_at in (queue.now, queue.now - 100, queue.now - 5000):
-        header = messages.to_header(1, {}, {messages.RETAINED_AT_HEADER: published_at}, 1, 0)
+        header = messages.to_header(1, {}, Version(published_at).to_headers(), 1, 0)
         queue.publish_raw([(route("", "a"), header, b"x")])
     for _ in range(2):
         assert queue.leader.dispatcher.recipients is not None

@@ -118,6 +118,14 @@ def test_the_limits_of_a_session_spare_its_page_of_retained_messages(limit: dict
     assert queue.delivered() == [0, 1, 2, 6]
 
 
+def test_a_rejected_page_is_not_dead_lettered_with_each_retry() -> None:
+    queue = MqttQueue(QUEUE, max_length=0, overflow="reject-publish-dlx", dead_letter_exchange="dead")
+    for options in (messages.IS_RETAINED_COPY, 0):
+        header = messages.to_header(1, {}, {messages.DELIVERY_HEADER: [options]}, 1, 0)
+        queue.publish_raw([(route("e", "a"), header, b"x")])
+    assert [letter.header for letter in queue.take_dead_letters()] == [header]
+
+
 def test_the_page_of_an_ended_session_is_removed() -> None:
     queue = MqttQueue(QUEUE)
     queue.add("a1+retained", 3)

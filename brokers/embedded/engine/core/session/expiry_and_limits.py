@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expiration, property_offset
+from brokers.embedded.engine.core.mqtt.messages import is_retained_copy
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
@@ -572,7 +573,9 @@ class ExpiryAndLimits:
             messages, first = self._rejected_batches.popleft()
             if first + 1 < messages.count:
                 self._rejected_batches.appendleft((messages, first + 1))
-            yield PendingDeadLetter(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
+            letter = PendingDeadLetter(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
+            if not (self.settings.has_recipients and is_retained_copy(letter.header)):  # Those are retried.
+                yield letter
         # Messages that die together usually share a log entry, so read each entry only once.
         read = lru_cache(maxsize=1)(self._read)
         while self._has_unsent_dead_letters and self.can_send_dead_letters:

@@ -128,6 +128,7 @@ class MqttSessions:
                     self._served_until[f"{node.boot:016x}"] = now
 
     def get_end_time(self, connection_id: str) -> int:
+        self._check_leases()  # After a pause, the sockets can be read before the next tick.
         # No other node accepts a connection before that lease has ended, so a returning device is always later.
         served_until = self._served_until.get(connection_id.partition("-")[0], self._first_checked_at)
         return served_until if served_until < self._checked_at else self.now()
