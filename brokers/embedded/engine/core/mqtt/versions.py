@@ -99,7 +99,7 @@ class RetainedOrder:
         self._set_doubt(key, b"", version, stored_at, 0 < version.routed_at < stored_at - MAX_SKEW_MS)
 
     def on_copy(self, key: bytes, session: bytes, version: Version, stored_at: int, is_live: bool) -> None:
-        """Handle a message in a session queue. It ``is_live`` unless it was read from the retained messages."""
+        """Handle a message in a session queue. It ``is_live`` unless it belongs to a page."""
         newest, _, rival_at = self.topics.get(key) or _Topic(version)
         if version != newest and not version.has_source_of(newest):
             rival_at = max(rival_at, min(version.at, newest.at))

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers, property_offset
-from brokers.embedded.engine.core.mqtt.messages import is_droppable, is_retained_copy, read_owner
+from brokers.embedded.engine.core.mqtt.messages import is_droppable, read_owner
 from brokers.embedded.engine.core.mqtt.topics import SHARED_PREFIX
-from brokers.embedded.engine.core.mqtt.versions import VERSION_HEADER, RetainedOrder, Version
+from brokers.embedded.engine.core.mqtt.versions import RETAINED_AT_HEADER, RetainedOrder, Version
 from brokers.embedded.engine.core.queue.backlogs import Backlog, UserQuotas
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
@@ -37,7 +37,7 @@ MIN_EVICTION_BYTES = 4 << 20
 """The same before it is ended. This allows for a burst, and for a page of retained messages."""
 
 _SHARED: Final = SHARED_PREFIX.encode()
-_VERSION_NAME: Final = VERSION_HEADER.encode()
+_RETAINED_AT: Final = RETAINED_AT_HEADER.encode()
 _RECIPIENT_FIELD: Final = bytes((len(RECIPIENT),)) + RECIPIENT.encode() + b"S"
 
 
@@ -162,6 +162,7 @@ class Recipients:
         entry, base, count = self._state.locate(first)
         end = min(end, base + count, first + MAX_STEP_MESSAGES)
         messages, previous, key, recipient = self._read(entry), b"", b"", b""
+        version, version_fields = Version(0), b""
         is_returned, body_sizes = first < self.cursor, messages.body_sizes(first - base, end - base)
         for position, (route, header) in enumerate(
             messages.routes_and_headers(end - base, first - base), first
@@ -174,9 +175,18 @@ class Recipients:
             elif header != previous:
                 previous, key = header, read_recipient(header)
                 recipient = key.removesuffix(PAGE_SUFFIX)
-                if _VERSION_NAME in header and recipient and not (is_returned or key.startswith(_SHARED)):
-                    version, is_live = Version.read(header), not is_retained_copy(header)
-                    self.order.on_copy(route[route[0] + 2 :], recipient, version, messages.stamp, is_live)
+                if (
+                    (start := header.find(_RETAINED_AT)) > 0
+                    and key
+                    and not (is_returned or key.startswith(_SHARED))
+                ):
+                    if (
+                        header[start:] != version_fields
+                    ):  # The copies of one message differ only before these.
+                        version, version_fields = Version.read(header), header[start:]
+                    self.order.on_copy(
+                        route[route[0] + 2 :], recipient, version, messages.stamp, key == recipient
+                    )
             if (backlog := self.backlogs.get(key)) is None:
                 backlog = self.backlogs[key] = Backlog()
                 if self.is_last_value:

@@ -37,8 +37,11 @@ async def resolve_doubts(
         if next(iter(order.doubts.values()))[1] > quiet_at or not cluster.lease.is_valid():
             await asyncio.sleep(MIN_PAUSE_S)
             continue
-        # The retained messages must have every value that the sessions have.
-        has_failed = not await retained.await_routed(vhost)
+        try:  # The retained messages must have every value that the sessions have.
+            has_failed = not await retained.await_routed(vhost)
+        except ControlError as error:
+            _log.debug("the corrections of retained values are delayed: %s", error.text)
+            has_failed = True
         due = [
             item
             for item in islice(order.doubts.items(), BATCH_SIZE * (not has_failed))
