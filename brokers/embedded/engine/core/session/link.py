@@ -153,8 +153,12 @@ class QueueLink:
         """Handle a message from the current or a former leader on ``node``."""
         if isinstance(message, m.Deliver) and (parts := self.consumers.split_for_translation(message)):
             for delivery in parts:
-                self.receive(node, delivery)
-        elif (
+                self._receive_or_hold(node, delivery)
+        else:
+            self._receive_or_hold(node, message)
+
+    def _receive_or_hold(self, node: int, message: m.Message) -> None:
+        if (
             self._follows_deliveries(message)
             if self.held_messages
             else (isinstance(message, m.Deliver) and self._is_out_of_time())
