@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from brokers.adapters.embedded.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.dead_letters import message_page, select
+from brokers.adapters.errors import TemporarilyUnavailable
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
 from brokers.adapters.interfaces.messages import (
@@ -45,7 +46,11 @@ class EmbeddedMessages(ControlCalls, Messages):
             offset += len(chunk)
 
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
-        return DelayedSummary(**self._call(api.CountWaiting(vhost=exchange[0], name=exchange[1])))
+        try:
+            return DelayedSummary(**self._call(api.CountWaiting(vhost=exchange[0], name=exchange[1])))
+        except TemporarilyUnavailable as error:
+            # An operator must still be able to view and delete an exchange that is fenced or has no leader.
+            return DelayedSummary(None, unreadable_reason=str(error))
 
     def peek_delayed(
         self, exchange: QueueKey, selector: MessageSelector, first: int, count: int, max_bytes: int

@@ -545,5 +545,7 @@ def leaderless_row(
         oldest_age=None,
         **QueueHistograms().row_fields(0.0),
     )
-    unknown_counts = dict.fromkeys(("messages", "ready", "unacked", "bytes"))
-    return {**EMPTY_ROW, **(last or unknown_counts), **current, "rates": EMPTY_ROW["rates"]}
+    # Messages may have arrived after the last report, so only a brief election may leave a count of 0.
+    if last is None or (state != "electing" and not last["messages"]):
+        current |= dict.fromkeys(("messages", "ready", "unacked", "bytes"))
+    return {**EMPTY_ROW, **(last or {}), **current, "rates": EMPTY_ROW["rates"]}

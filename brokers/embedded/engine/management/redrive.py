@@ -208,7 +208,9 @@ class RedriveApi(ManagementApi):
         originals: list[Message],
     ) -> list[int]:
         """Publish the messages, and return the positions of those that all target queues confirmed."""
-        publisher, pacer = ConfirmedPublisher(self._queues, batch.leader.limits.forwarding), Pacer()
+        # The copies of an earlier redrive lack this edit, so they do not count.
+        copies = batch.leader.limits.forwarding if options.edit is None else None
+        publisher, pacer = ConfirmedPublisher(self._queues, copies), Pacer()
         published = []
         for message in messages:
             await pacer.pace()
@@ -280,7 +282,11 @@ class RedriveApi(ManagementApi):
         if options.exchange != DEFAULT_EXCHANGE and options.exchange not in vhost.exchanges:
             raise _SkipMessage(coded_text(TextCode.SKIPPED_EXCHANGE_DELETED))
         queues = find_queues(
-            vhost, options.exchange, key, lambda: MessageHeaders(properties, properties.headers or {})
+            vhost,
+            options.exchange,
+            key,
+            lambda: MessageHeaders(properties, properties.headers or {}),
+            origin=(info.group, message.position),
         )
         if not queues:
             raise _SkipMessage(coded_text(TextCode.SKIPPED_UNROUTABLE))

@@ -124,7 +124,8 @@ class Destination:
         if exchange != DEFAULT_EXCHANGE and exchange not in vhost.exchanges:
             raise LookupError(f"exchange {exchange!r} no longer exists in vhost {self.vhost!r}")
         key = split_route(message.route)[1] if self.routing_key is None else self.routing_key
-        return join_route(exchange, key), find_queues(vhost, exchange, key, lazy_headers(message.header))
+        queues = find_queues(vhost, exchange, key, lazy_headers(message.header), origin=(0, message.position))
+        return join_route(exchange, key), queues
 
 
 class ReplayJob(Component):

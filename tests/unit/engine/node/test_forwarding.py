@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
+from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription
+from brokers.embedded.engine.core.mqtt.topics import REPLICATED_QUEUES
 from brokers.embedded.engine.core.queue import entries, forwarding
 from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
 from brokers.embedded.engine.core.queue.standby_entries import can_replicate
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
-from brokers.embedded.engine.node.queues import forwarder
+from brokers.embedded.engine.core.routing import router
+from brokers.embedded.engine.core.session import expiry_and_limits
+from brokers.embedded.engine.node.queues import dead_letters, forwarder
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.unit.engine.amqp.recording import publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
@@ -166,6 +172,135 @@ def test_a_target_that_dead_letters_rejected_publishes_is_not_retried(run: Run, 
         send(client, source, BODIES)
         await until(lambda: broker.messages("overflow") >= COUNT and not broker.messages(source))
         assert read_bodies(broker, "overflow") == BODIES
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("capacity", [1000, 3])
+def test_a_target_keeps_the_overflow_until_its_own_dead_letters_are_stored(
+    run: Run, source: str, capacity: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry_and_limits, "MAX_PENDING_DEAD_LETTERS", capacity)
+
+    async def scenario(broker: Broker) -> None:
+        client, queues = await declare(broker, source), broker.node.queues
+        await client.call(m.QueueDeclare("overflow", durable=True), m.QueueBind("overflow", "amq.fanout"))
+        await limit(broker, max_length=2, overflow="reject-publish-dlx", dead_letter_exchange="amq.fanout")
+        group = get_replica(broker, "overflow").group
+        queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+        send(client, source, BODIES)
+        await until(lambda: get_blocked(broker, "full"))
+        queues._suspend(get_replica(broker, "full"))
+        queues.lift_damage_fence(group)
+        await until(lambda: broker.messages("overflow") >= COUNT - 2 and broker.messages("full") == 2)
+        assert set(read_bodies(broker, "overflow")) == set(BODIES[2:])
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_retry_does_not_choose_another_queue_of_a_random_exchange(run: Run, source: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, workers = await declare(broker, source), ["a", "b", "c"]
+        await client.call(m.ExchangeDeclare("random", "x-local-random"), m.ExchangeBind("random", source))
+        for name in workers:
+            await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "random"))
+        await limit(broker, max_length=0)
+        send(client, source, BODIES)
+        await until(lambda: get_blocked(broker, source))
+        await limit(broker, max_length=COUNT)
+        await until(lambda: not broker.messages(source))
+        assert sum(map(broker.messages, workers)) == COUNT
+        assert all(map(broker.messages, workers))
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("definition", [{"max-length": 2}, {"max-length-bytes": 2}])
+def test_a_session_queue_with_room_for_few_copies_stores_one_for_each_recipient(
+    run: Run, source: str, definition: dict[str, int]
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, queue = await declare(broker, source), REPLICATED_QUEUES[0]
+        await client.call(m.QueueDeclare(queue, durable=True), m.ExchangeBind("amq.topic", source))
+        policy = definition | {"overflow": "reject-publish"}
+        await broker.call("set_policy", name="sessions", pattern="^mqtt-", definition=policy)
+        for name in "abcde":
+            session = Session(f"{name}#12345678", name, user="guest", expiry_s=60)
+            subscription = Subscription(session.id, "#", 1, 0, "amq.topic", queue)
+            created = (
+                changes.Connect("/", name, "", session, True),
+                changes.Subscribe("/", name, name, [subscription]),
+            )
+            command = changes.build_command(created, broker.node.queues.clock())
+            broker.node.broker.topology.submit(command, lambda result: None)
+        await until(lambda: len(broker.node.metadata.state.vhosts["/"].mqtt.sessions) == 5)
+        send(client, source, [b"x"])
+        for _ in range(2):
+            await until(lambda: broker.messages(queue) == 2)
+            assert (await broker.call("purge_queue", name=queue))["messages"] == 2
+        await until(lambda: not broker.messages(source))
+        assert broker.messages(queue) == 1
+
+    run(scenario)
+
+
+def test_an_unroutable_dead_letter_is_routed_again_only_after_a_topology_change(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (dead_letters, expiry_and_limits):
+        monkeypatch.setattr(module, "MAX_UNROUTABLE_DELAY_MS", 1)
+    monkeypatch.setattr(dead_letters, "route", route := Mock(wraps=router.route))
+
+    async def scenario(broker: Broker) -> None:
+        source = "dead letters"
+        client = await declare(broker, source)
+        await client.call(m.QueueUnbind("full", source), m.QueueUnbind("healthy", source))
+        send(client, source, BODIES)
+        await until(lambda: route.call_count >= COUNT)
+        leader = get_replica(broker, source).leader
+        assert leader is not None
+        for _ in range(3):
+            await until(lambda due=leader.limits.due: leader.limits.due > due)  # type: ignore[misc]
+        assert route.call_count == COUNT
+        await client.call(m.QueueBind("healthy", source))
+        await until(lambda: broker.messages("healthy") == COUNT)
+
+    run(scenario)
+
+
+def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, queues = await declare(broker, "plain"), broker.node.queues
+        definition = {"message-ttl": 0, "dead-letter-exchange": "plain"}
+        await broker.call("set_policy", name="source", pattern="^plain$", definition=definition)
+        fenced, slow = get_replica(broker, "full").group, get_replica(broker, "healthy")
+        queues.fence_for_damage(fenced, "a damaged record", is_replaceable=False)
+        queues._suspend(slow)
+        queues._suspended.remove(slow.group)
+        send(client, "plain", BODIES[:1])
+        await until(lambda: fenced in queues.links and queues.links[fenced].publishes.committed_batches)
+        queues.lift_damage_fence(fenced)
+        await until(lambda: not queues.links[fenced].crashed)
+        queues._suspend(slow)
+        await until(lambda: not broker.messages("plain"))
+        assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES[:1]
+
+    run(scenario)
+
+
+def test_an_edited_message_is_redriven_to_a_queue_that_has_the_original(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        send(await declare(broker, "parked"), "parked", [b"original"])
+        await until(lambda: broker.messages("parked"))
+        await limit(broker, max_length=0)
+        await broker.call("redrive", name="parked", run="1", exchange="parked")
+        await broker.call(
+            "redrive", name="parked", run="2", to_queue="healthy", positions=[0], edit={"payload": "edited"}
+        )
+        assert read_bodies(broker, "healthy") == [b"original", b"edited"]
 
     run(scenario)
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
+from brokers.adapters.embedded.messages import EmbeddedMessages
+from brokers.adapters.errors import TemporarilyUnavailable
 from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
@@ -106,6 +109,23 @@ def test_a_client_cannot_delete_a_fenced_delayed_exchange(run: Run) -> None:
         assert "exchange 'x' in vhost '/' is fenced" in (await client.expect(m.ChannelClose)).reply_text
 
     run(scenario)
+
+
+def test_a_fenced_queue_does_not_report_an_outdated_count_of_zero(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await (await broker.connect()).call(DECLARE, DECLARE)
+        assert (await broker.call("queue_at_leader", name="q"))["messages"] == 0
+        await fill(broker)
+        fence(broker)
+        assert (await broker.call("queue", name="q"))["messages"] in (None, 3)
+
+    run(scenario)
+
+
+def test_the_console_can_plan_the_deletion_of_an_unavailable_delayed_exchange() -> None:
+    adapter = Mock(_call=Mock(side_effect=TemporarilyUnavailable("no leader")))
+    summary = EmbeddedMessages.delayed_summary(adapter, ("/", "x"))
+    assert (summary.messages, summary.unreadable_reason) == (None, "no leader")
 
 
 def test_only_deletions_that_discard_messages_are_logged(run: Run, caplog: pytest.LogCaptureFixture) -> None:

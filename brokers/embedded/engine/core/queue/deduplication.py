@@ -221,6 +221,16 @@ class DeduplicationCache:
             del self._positions[self._in_queue.popitem(last=False)[1]]
         return False
 
+    def count_repeated(self, keys: Iterable[DeduplicationKey], stamp: int) -> int:
+        """Return how many messages at the start of a batch have a unique key that was seen before."""
+        window, count = self._windows.get(UNIQUE_PUBLISH_RULE.scope), 0
+        for key in keys:
+            if window is None or key.batch_index > count:
+                break
+            if key.scope == UNIQUE_PUBLISH_RULE.scope and stamp < window.get(key.digest, 0):
+                count = key.batch_index + 1
+        return count
+
     def _check_window(self, key: DeduplicationKey, stamp: int) -> bool:
         window = self._windows.pop(key.scope, None)
         if window is None:

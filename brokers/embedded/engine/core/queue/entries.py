@@ -59,6 +59,8 @@ ZERO_COPY_BYTES: Final = 1 << 20
 """Data larger than this is passed as a memoryview, because copying it would be too slow."""
 BATCH_OFFSET: Final = _STAMP_HEADER.size
 TABLE_OFFSET: Final = _STAMP_HEADER.size + _BATCH_HEADER.size
+FORWARDED_FLAG: Final = 0x0001
+"""Set in ``PublishHead.flags`` if the batch has one message, which its source removes after the confirm."""
 HIGH_PRIORITY_FLAG: Final = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
 

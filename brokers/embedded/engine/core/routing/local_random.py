@@ -36,9 +36,16 @@ class LocalChooser:
         self._count = 0
 
     def choose(
-        self, bound: Collection[Destination], queues: Mapping[str, QueueInfo], node: int | None
+        self,
+        bound: Collection[Destination],
+        queues: Mapping[str, QueueInfo],
+        node: int | None,
+        origin: tuple[int, int] | None = None,
     ) -> Collection[Destination]:
-        """Return one of the ``bound`` queues on ``node``, or none if it has none. None stands for any node."""
+        """Return one of the ``bound`` queues on ``node``, or none if it has none. None stands for any node.
+
+        For ``origin``, see ``router.route``.
+        """
         candidates = [
             (kind, name)
             for kind, name in bound
@@ -46,6 +53,9 @@ class LocalChooser:
         ]
         if not candidates:
             return ()
+        if origin is not None:
+            # The lowest hash wins, so that the choice survives changes to the bindings of other queues.
+            return (min(candidates, key=lambda item: blake2b(ascii((origin, item[1])).encode()).digest()),)
         self._count += 1
         draw = int.from_bytes(blake2b(self._count.to_bytes(8, "big"), digest_size=8).digest(), "big")
         return (candidates[draw % len(candidates)],)

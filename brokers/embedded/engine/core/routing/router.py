@@ -62,6 +62,7 @@ def route(
     node: int | None = None,
     *,
     visited: set[str] | None = None,
+    origin: tuple[int, int] | None = None,
 ) -> tuple[QueueInfo, ...]:
     """Return the distinct queues that a message published to ``exchange`` is routed to.
 
@@ -74,6 +75,9 @@ def route(
     that the broker publishes, such as a dead letter, which may go to a queue on any node.
 
     ``visited``, if given, must be ``{exchange}``. The other exchanges that the message passes are added to it.
+
+    ``origin`` is the Raft group and position of a forwarded message. A random exchange then chooses the same
+    queue for each retry.
 
     Raises:
         KeyError: If ``exchange`` does not exist.
@@ -106,7 +110,7 @@ def route(
                 if headers is _no_headers:
                     raise _NotStatic
                 budget.spend(len(matched))
-                matched = vhost.random_exchanges[name].choose(matched, vhost.queues, node)
+                matched = vhost.random_exchanges[name].choose(matched, vhost.queues, node, origin)
             matched = matched or _alternate_destination(vhost, vhost.exchanges[name], budget)
         budget.spend(EXCHANGE_STEPS + len(matched))
         for kind, destination in matched:

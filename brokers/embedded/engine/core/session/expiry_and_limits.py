@@ -37,6 +37,8 @@ from brokers.embedded.engine.core.queue.state import (
 
 MAX_PENDING_DEAD_LETTERS: Final = 65_536
 """When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
+MAX_UNROUTABLE_DELAY_MS = 10_000
+"""An unroutable dead letter that its queue's strategy retains is checked after a growing delay, up to this one."""
 MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS: Final = 1000
 """Minimum time between checks of a stream's max age, even if the clock jumps."""
@@ -67,6 +69,8 @@ class _Admission(NamedTuple):
     messages: int
     body_bytes: int
     batch_bytes: int
+    is_overflow: bool = False
+    """True for a forwarded message that does not fit, and is stored only until its dead letter is."""
 
 
 class ExpiryAndLimits:
@@ -123,8 +127,10 @@ class ExpiryAndLimits:
         """Heap of ``(due time, position ranges)`` for messages that wait to be retried."""
         self._pending_dead_letters: deque[int] = deque(sorted(state.dying))
         self._forwarder_full_until = 0
-        self._deferred_dead_letters: list[tuple[int, int]] = []
-        """Heap of ``(due time, position)`` for dead letters whose publication will be retried."""
+        self._deferred_dead_letters: list[tuple[int, int, int, int]] = []
+        """Heap of ``(due time, position, delay, routing version or -1)`` for dead letters that will be retried."""
+        self.get_topology_generation: Callable[[], int] = lambda: 0
+        self._settings_generation = 0
         self._dead_letters_paused_until = 0
         self._rejected_batches: deque[tuple[EntryMessages, int]] = deque()
         """``(batch, index of the first rejected message)`` for rejected publishes that must be dead-lettered."""
@@ -144,6 +150,7 @@ class ExpiryAndLimits:
         """Apply new queue settings."""
         # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
         self._was_used |= settings.expires != self.settings.expires
+        self._settings_generation += settings != self.settings
         self.settings = settings
         self.accepts_all_publishes = not settings.rejects_publishes and settings.deduplication is None
         dispatcher = self._dispatcher
@@ -173,17 +180,28 @@ class ExpiryAndLimits:
         """Restart the ``x-expires`` period, after a redeclare or a ``basic.get``."""
         self._was_used = True
 
-    def admit(self, batch: bytes) -> int | None:
-        """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies."""
+    def admit(self, batch: bytes, repeated_count: int) -> int | None:
+        """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies.
+
+        The first ``repeated_count`` are duplicates, which need no room. If they did, a retry could never get
+        past the copies that an earlier attempt has stored.
+        """
         if self.accepts_all_publishes or not self.settings.rejects_publishes:
             return None
-        count = entries.batch_identity(batch)[2]
+        count = entries.batch_identity(batch)[2] - repeated_count
         accepted = self._count_within_length(count, len(batch))
         bodies = 0
         if self.settings.max_bytes is not None:
-            accepted, bodies = self._count_within_max_bytes(batch, accepted)
-        self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0))
-        return accepted
+            accepted, bodies = self._count_within_max_bytes(batch, repeated_count, accepted)
+        # The dead letter of a rejected publish is sent only once, which would lose a forwarded message.
+        is_overflow = (
+            not accepted
+            and bool(entries.batch_flags(batch) & entries.FORWARDED_FLAG)
+            and self.settings.dead_letters_rejected_publishes
+            and self._has_dead_letter_capacity
+        )
+        self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0, is_overflow))
+        return repeated_count + (count if is_overflow else accepted)
 
     def _count_within_length(self, count: int, size: int) -> int:
         """Return how many of ``count`` messages fit. Those that consumers take at once never count as ready."""
@@ -199,14 +217,14 @@ class ExpiryAndLimits:
         size += state.bytes * ready // max(1, state.messages)
         return max(0, count - excess + self._dispatcher.count_deliverable(excess, size))
 
-    def _count_within_max_bytes(self, batch: bytes, count: int) -> tuple[int, int]:
+    def _count_within_max_bytes(self, batch: bytes, first: int, count: int) -> tuple[int, int]:
         limit = self.settings.max_bytes or 0
         incoming = sum(
             admission.body_bytes for admission in (*self._unapplied_publishes.values(), *self._admitted)
         )
         room = limit - self._dispatcher.ready_bytes - incoming
         bodies = 0
-        for accepted, size in enumerate(EntryMessages(batch).body_sizes(0, count)):
+        for accepted, size in enumerate(EntryMessages(batch).body_sizes(first, first + count)):
             if bodies + size > room:
                 self._needs_recount = True  # An overestimate must not keep rejecting publishes.
                 return accepted, bodies
@@ -307,10 +325,15 @@ class ExpiryAndLimits:
 
     def applied(self, index: int, result: object) -> None:
         """Start the dead-lettering, requeuing or retries that the committed entry at ``index`` calls for."""
-        self._unapplied_publishes.pop(index, None)
+        admission = self._unapplied_publishes.pop(index, None)
         if isinstance(result, Enqueued):
-            if result.rejected and self.settings.dead_letters_rejected_publishes:
-                self._rejected_batches.append((self._read(index), result.size))
+            if admission is not None and admission.is_overflow:
+                if dropped := self._dispatcher.settle(None, [(result.base, result.base + result.size)]):
+                    self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
+            elif result.rejected and self.settings.dead_letters_rejected_publishes:
+                messages = self._read(index)
+                if not messages.flags & entries.FORWARDED_FLAG:  # Otherwise, its source retries it.
+                    self._rejected_batches.append((messages, result.size))
         elif isinstance(result, DeadLettersPending):
             self._dispatcher.on_committed(result.runs)
             self._pending_dead_letters.extend(result.positions)
@@ -338,7 +361,13 @@ class ExpiryAndLimits:
         while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
             self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
         while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
-            self._pending_dead_letters.append(heappop(self._deferred_dead_letters)[1])
+            _, position, delay_ms, version = heappop(self._deferred_dead_letters)
+            if version == self._routing_version:
+                self.defer_dead_letter(
+                    position, min(2 * delay_ms, MAX_UNROUTABLE_DELAY_MS), is_unroutable=True
+                )
+            else:
+                self._pending_dead_letters.append(position)
         expiring = self.settings.expires_messages and (
             self.settings.ttl is not None or self._state.flags & EXPIRATION
         )
@@ -599,11 +628,19 @@ class ExpiryAndLimits:
             if death is not None:
                 self.pending_removals.append((death.outcome, [(position, position + 1)]))
 
-    def defer_dead_letter(self, position: int, delay_ms: int) -> None:
-        """Retry a dead letter after ``delay_ms``, unless the retry for a blocked target will include it."""
+    def defer_dead_letter(self, position: int, delay_ms: int, *, is_unroutable: bool = False) -> None:
+        """Retry a dead letter after ``delay_ms``, unless the retry for a blocked target will include it.
+
+        One that ``is_unroutable`` is not read and routed again until the topology or the settings have changed.
+        """
         if not self.forwarding.is_waiting(position):
-            heappush(self._deferred_dead_letters, (self._now + delay_ms, position))
+            version = self._routing_version if is_unroutable else -1
+            heappush(self._deferred_dead_letters, (self._now + delay_ms, position, delay_ms, version))
             self.due = min(self.due, self._now + delay_ms)
+
+    @property
+    def _routing_version(self) -> int:
+        return self.get_topology_generation() + self._settings_generation
 
     def retry_forwarding(self, at: int) -> None:
         """Set ``retry_forwarding_at``, which the forwarder does after each attempt and each answer."""

@@ -180,6 +180,7 @@ class LinkPublishes:
         self._body_bytes = 0
         self._flags = 0
         """The union of the first octets of the batch's property flags, so that the leader need not parse them."""
+        self._batch_flags = 0
         self._confirms: list[ConfirmRange] = []
         self._keys: list[entries.DeduplicationKey] = []
         self.copier: Copier | None = None
@@ -247,6 +248,19 @@ class LinkPublishes:
         else:
             self.copier.add(sink, tag, route, header, body, keys)
 
+    def add_forwarded(
+        self, sink: ConfirmSink, tag: int, route: bytes, header: bytes, body: bytes | memoryview
+    ) -> None:
+        """Add a message in a batch of its own, with ``entries.FORWARDED_FLAG``."""
+        internal = self.has_internal_messages, self.has_internal_copies
+        if self.ends:
+            self.close_batch()
+        self.has_internal_messages, self.has_internal_copies = internal
+        self._batch_flags = entries.FORWARDED_FLAG
+        self.add(sink, tag, route, header, body)
+        if self.ends:
+            self.close_batch()
+
     def add_next_key(self, key: bytes) -> None:
         self._keys.append(create_unique_key(len(self.ends), key))
 
@@ -270,12 +284,12 @@ class LinkPublishes:
         measurements = self._link.measurements
         measurements[self._link.group, "message_size"].add_all(list(map(len, parts[3::4])))
         batch = Batch(self.serial, self._size, self._confirms, measurements.clock())
-        content = (self.ends, parts, self._flags << 8, self._body_bytes, self._keys)
+        content = (self.ends, parts, self._flags << 8 | self._batch_flags, self._body_bytes, self._keys)
         self._node_backlog.links[self._link] = None
         self.count_held(batch.size)
         self.unconfirmed.append(batch)
         self.ends, self._parts, self._confirms, self._keys = [], [], [], []
-        self._size = self._body_bytes = self._flags = 0
+        self._size = self._body_bytes = self._flags = self._batch_flags = 0
         leader = self._link.leader
         if leader is not None and self.sent_serial == self.serial - 1 and self._reserve(batch):
             batch.publish = self._encode(content, batch.serial)

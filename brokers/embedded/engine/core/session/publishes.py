@@ -117,8 +117,9 @@ class Publishes:
         return [self._take_entry(now) for _ in range(len(self.batches))]
 
     def _take_entry(self, now: int) -> bytes:
-        accepted_count = self._limits.admit(self.batches[0])
         keys, is_high = self._batch_properties.popleft()
+        repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
+        accepted_count = self._limits.admit(self.batches[0], repeated_count)
         return entries.encode_publish(now, entries.take_batch(self.batches), accepted_count, keys, is_high)
 
     def applied(self, result: Enqueued | OutOfOrder) -> None:

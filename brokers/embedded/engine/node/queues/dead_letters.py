@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
-from brokers.embedded.engine.core.session.expiry_and_limits import PendingDeadLetter
+from brokers.embedded.engine.core.session.expiry_and_limits import MAX_UNROUTABLE_DELAY_MS, PendingDeadLetter
 from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
@@ -34,8 +34,6 @@ from brokers.embedded.engine.node.queues.forwarder import Forwarder, RetryingFor
 from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 
 RETRY_DELAY_MS = 1_000
-MAX_UNROUTABLE_DELAY_MS = 10_000
-"""An unroutable dead letter that its queue's strategy retains is retried after half its age, up to this delay."""
 ROOM_POLL_INTERVAL_MS = 50
 
 _log = logging.getLogger(__name__)
@@ -72,6 +70,7 @@ class DeadLettering:
         if publisher is None or publisher.leader is not leader:
             publisher = DeadLetterPublisher(info, leader, self._mark, self._guard, self._clock)
             self._publishers[leader.group] = publisher
+            leader.limits.get_topology_generation = lambda: self._metadata.generation
         limits, forwarder, deadline = leader.limits, publisher.forwarder, monotonic() + STEP_S
         forwarder.retries_when_full = limits.settings.keeps_unroutable
 
@@ -113,8 +112,9 @@ class DeadLettering:
             exchange=settings.dead_letter_exchange or "",
             key=settings.dead_letter_key,
         )
+        origin = None if message.position is None else (info.group, message.position)
         try:
-            queues = self._find_queues(info.vhost, settings.dead_letter_exchange or "", dead_letter)
+            queues = self._find_queues(info.vhost, settings.dead_letter_exchange or "", dead_letter, origin)
         except WorkLimitExceeded as error:
             self._retain(publisher, message, error)
             return
@@ -145,7 +145,7 @@ class DeadLettering:
         else:
             publisher.report_once("no queue is bound to its dead-letter exchange with the routing key")
             delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)
-            publisher.leader.limits.defer_dead_letter(position, delay)
+            publisher.leader.limits.defer_dead_letter(position, delay, is_unroutable=True)
 
     def _retain(
         self,
@@ -165,7 +165,9 @@ class DeadLettering:
         limits.pause_dead_letters(self._backoff.reserve)
         self._mark(publisher.leader)
 
-    def _find_queues(self, vhost: str, exchange: str, dead_letter: DeadLetter) -> tuple[QueueInfo, ...]:
+    def _find_queues(
+        self, vhost: str, exchange: str, dead_letter: DeadLetter, origin: tuple[int, int] | None
+    ) -> tuple[QueueInfo, ...]:
         virtual_host = self._metadata.state.vhosts.get(vhost)
         if virtual_host is None or (exchange and exchange not in virtual_host.exchanges):
             return ()
@@ -175,6 +177,7 @@ class DeadLettering:
             dead_letter.keys[0],
             lazy_headers(dead_letter.header),
             dead_letter.keys[1:],
+            origin=origin,
         )
 
     def _report_cycle(self, info: QueueInfo, dead_letter: DeadLetter) -> None:

@@ -230,7 +230,10 @@ class DelayReleaser:
         targets: tuple[QueueInfo, ...] = ()
         if vhost is not None and self._info.name in vhost.exchanges:
             message_headers = MessageHeaders(properties, headers)
-            targets = find_queues(vhost, self._info.name, key, lambda: message_headers, extra_keys)
+            origin = (self._info.group, position)
+            targets = find_queues(
+                vhost, self._info.name, key, lambda: message_headers, extra_keys, origin=origin
+            )
         links = self._forwarder.omit_stored(position, [self._queues.link(queue) for queue in targets])
         if self._forwarder.must_wait(links):
             # Messages for other queues go first, and the pause limits how often a backlog is read in vain.

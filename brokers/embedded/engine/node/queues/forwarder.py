@@ -58,7 +58,11 @@ class _TargetSink(Generic[Receipt]):
         self.forwarder.answer(self, first, last, lambda attempt: attempt.accepted)
 
     def on_nacked(self, first: int, last: int) -> None:
-        self.forwarder.answer(self, first, last, lambda attempt: attempt.rejected)
+        # Decided now, because a fence can be lifted before the other queues answer.
+        if self.forwarder.is_final(self.link):
+            self.on_acked(first, last)
+        else:
+            self.forwarder.answer(self, first, last, lambda attempt: attempt.rejected)
 
     def missed(self, first: int, last: int) -> None:
         self.forwarder.answer(self, first, last, lambda attempt: attempt.deleted)
@@ -140,8 +144,18 @@ class Forwarder(Generic[Receipt]):
             sink.unanswered += 1
             if keys := unique_keys or self._get_keys(receipt, link):
                 link.publishes.add_unique(sink, tag, route, header, body, keys)
+            elif self._needs_stored_overflow(link):
+                link.publishes.add_forwarded(sink, tag, route, header, body)
             else:
                 link.publishes.add(sink, tag, route, header, body, is_copy)
+
+    def is_final(self, link: QueueLink) -> bool:
+        """Return whether a rejection by the queue of ``link`` counts as a confirm, and so is not retried."""
+        return False
+
+    def _needs_stored_overflow(self, link: QueueLink) -> bool:
+        """Return whether the queue must store a message that does not fit, until it has dead-lettered it."""
+        return False
 
     def _get_keys(self, receipt: Receipt, link: QueueLink) -> Sequence[bytes]:
         return ()
@@ -199,13 +213,15 @@ class PositionForwarder(Forwarder[int]):
         """Return the ``links`` whose queues have no copy of the message yet."""
         return [link for link in links if not self._copies.has(link.group, position)]
 
-    def _is_final(self, link: QueueLink) -> bool:
-        """Return whether a rejection must not be retried, because each one would produce another dead letter."""
-        return link.settings.dead_letters_rejected_publishes and not link.crashed
+    def is_final(self, link: QueueLink) -> bool:
+        # An MQTT session queue would produce another dead letter for each retry.
+        is_session_queue = link.publishes.copier is not None
+        return is_session_queue and link.settings.dead_letters_rejected_publishes and not link.crashed
+
+    def _needs_stored_overflow(self, link: QueueLink) -> bool:
+        return link.settings.dead_letters_rejected_publishes and link.publishes.copier is None
 
     def _finish(self, attempt: Attempt[int]) -> bool:
-        attempt.accepted += filter(self._is_final, attempt.rejected)
-        attempt.rejected = [link for link in attempt.rejected if not self._is_final(link)]
         is_confirmed = self._is_complete(attempt)
         if not is_confirmed:
             for link in attempt.accepted:
@@ -302,8 +318,8 @@ class RetryingForwarder(PositionForwarder):
         is_divisible = link.publishes.copier is not None and link.settings.rejects_publishes
         return [b"%s%d" % (self._key_prefix, receipt)] if is_divisible else ()
 
-    def _is_final(self, link: QueueLink) -> bool:
-        return super()._is_final(link) or not (self.retries_when_full or link.crashed)
+    def is_final(self, link: QueueLink) -> bool:
+        return super().is_final(link) or not (self.retries_when_full or link.crashed)
 
     def _is_complete(self, attempt: Attempt[int]) -> bool:
         position = attempt.receipt
