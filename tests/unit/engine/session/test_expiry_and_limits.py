@@ -737,6 +737,15 @@ def test_purge_keeps_messages_waiting_for_a_retry(retrying: Queue) -> None:
 # Queue expiry and consumers
 
 
+def test_a_queue_expires_only_after_its_dead_letters_are_stored() -> None:
+    queue = Queue(expires=100, message_ttl=100, dead_letter_exchange="dlx")
+    queue.publish(b"a")
+    queue.wait(1000)
+    assert not queue.leader.limits.is_queue_expired
+    queue.confirm_dead_letters(queue.take_dead_letters())
+    assert queue.leader.limits.is_queue_expired
+
+
 def test_unused_queue_expires() -> None:
     queue = Queue(expires=100)
     queue.wait(99)
