@@ -61,6 +61,8 @@ BATCH_OFFSET: Final = _STAMP_HEADER.size
 TABLE_OFFSET: Final = _STAMP_HEADER.size + _BATCH_HEADER.size
 RETRY_FLAG: Final = 0x0001
 """Set in ``PublishHead.flags`` for a message that the queue has rejected before. It is not dead-lettered again."""
+FORWARDED_FLAG: Final = 0x0004
+"""Set in ``PublishHead.flags`` if the batch has one message, which its source removes after the confirm."""
 HIGH_PRIORITY_FLAG: Final = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
 
