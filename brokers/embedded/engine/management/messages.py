@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.amqp.properties import encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.messages.dead_lettering import mark_republished
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
+from brokers.embedded.engine.core.queue.arguments import EXACT_COUNT
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import ManagementApi, waiting_since
@@ -190,7 +191,7 @@ async def _settle(connection: DirectConnection, queue: str, last_tag: int, outco
         connection.send(m.BasicNack(last_tag, multiple=True, requeue=outcome == "requeue"))
     try:
         async with asyncio.timeout(SETTLE_TIMEOUT_S):
-            await connection.call(m.QueueDeclare(queue, passive=True))
+            await connection.call(m.QueueDeclare(queue, passive=True, arguments={EXACT_COUNT: True}))
     except (AmqpError, TimeoutError) as error:
         # The messages may already be gone from the queue, so failing the call could lose them.
         _log.warning("messages fetched from queue %r may be delivered again: %r", queue, error)

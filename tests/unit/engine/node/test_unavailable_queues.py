@@ -62,7 +62,14 @@ def test_declarations_and_bindings_are_answered_from_the_metadata(
 
 @pytest.mark.parametrize("make_unavailable", [fence, lose_leader])
 @pytest.mark.parametrize(
-    "method", [m.BasicGet("q"), m.BasicConsume("q"), m.QueuePurge("q"), m.QueueDelete("q")]
+    "method",
+    [
+        m.BasicGet("q"),
+        m.BasicConsume("q"),
+        m.QueuePurge("q"),
+        m.QueueDelete("q"),
+        m.QueueDeclare("q", passive=True, arguments={"x-exact-count": True}),
+    ],
 )
 def test_requests_that_need_the_leader_fail_without_a_404(
     run: Run, make_unavailable: Callable[[Broker], None], method: m.Method, monkeypatch: pytest.MonkeyPatch

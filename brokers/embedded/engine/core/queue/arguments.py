@@ -23,6 +23,8 @@ QUEUE_TYPE = "x-queue-type"
 DEAD_LETTER_EXCHANGE = "x-dead-letter-exchange"
 DEAD_LETTER_KEY = "x-dead-letter-routing-key"
 GROUP_HEADER = "x-group-header"
+EXACT_COUNT = "x-exact-count"
+"""Makes a passive declaration of an unavailable queue fail instead of estimating. RabbitMQ ignores it."""
 
 MAX_PRIORITY = 255
 MAX_LONG = 2**63 - 1

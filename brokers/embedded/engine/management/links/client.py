@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.engine.core.links.frames import FRAME_MAX, MESSAGE_CHANNEL, FrameReader, Message
 from brokers.embedded.engine.core.links.uri import AmqpUri
+from brokers.embedded.engine.core.queue.arguments import EXACT_COUNT
 from brokers.embedded.engine.node.pacing import Pacer
 
 REPLY_TIMEOUT_S: Final = 30
@@ -168,9 +169,10 @@ class Client:
         """Declare, bind or delete. Raise ``AmqpError`` if the broker refuses; the connection then stays usable."""
         return await self.request(method, m.Method, _RPC_CHANNEL)
 
-    async def inspect_queue(self, name: str) -> m.QueueDeclareOk:
+    async def inspect_queue(self, name: str, *, is_exact: bool = False) -> m.QueueDeclareOk:
         """Return a queue's counts. Raise ``AmqpError`` like ``call``."""
-        return await self.request(m.QueueDeclare(name, passive=True), m.QueueDeclareOk, _RPC_CHANNEL)
+        method = m.QueueDeclare(name, passive=True, arguments={EXACT_COUNT: True} if is_exact else {})
+        return await self.request(method, m.QueueDeclareOk, _RPC_CHANNEL)
 
     async def request(
         self, method: m.Method, reply_type: type[_Method], channel: int = MESSAGE_CHANNEL

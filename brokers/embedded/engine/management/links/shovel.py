@@ -172,7 +172,7 @@ class Shovel(Link):
                 progress["offset"] = 0  # The stream was deleted and declared again.
             progress |= {"cluster": cluster, "group": group, "source": identity, "uris": uris, "limit": limit}
             if limit == "queue-length" and "remaining" not in progress:
-                progress["remaining"] = (await source.inspect_queue(self._queue)).message_count
+                progress["remaining"] = (await source.inspect_queue(self._queue, is_exact=True)).message_count
             elif isinstance(limit, int):
                 progress.setdefault("remaining", limit)
             self._quota = progress.get("remaining", inf)

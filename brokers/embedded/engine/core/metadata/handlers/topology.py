@@ -49,6 +49,7 @@ from brokers.embedded.engine.core.mqtt.topics import is_mqtt_queue
 from brokers.embedded.engine.core.queue.arguments import (
     DEAD_LETTER_EXCHANGE,
     DEAD_LETTER_KEY,
+    EXACT_COUNT,
     QUEUE_TYPE,
     check_queue_arguments,
 )
@@ -192,7 +193,7 @@ def _reply_with_counts(queue: QueueInfo, method: m.QueueDeclare) -> Decision:
         queue,
         "count",
         lambda messages, consumers: m.QueueDeclareOk(queue.name, messages, consumers),
-        required=False,
+        required=method.passive and EXACT_COUNT in method.arguments,
     )
 
 
