@@ -17,6 +17,7 @@ from brokers.embedded.engine.control.message_codec import message_to_json
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDetails, MqttSubscription
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, conflict, not_found
+from brokers.embedded.engine.core.amqp.properties import decode_selected_headers
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.metadata.changes.mqtt import Delete, build_command
 from brokers.embedded.engine.core.metadata.mqtt import NEVER_EXPIRES, Session, get_client_id, is_persistent
@@ -251,9 +252,11 @@ class MqttApi(ManagementApi):
 
     async def do_correct_retained(self, command: api.CorrectRetained, queue: LeaderQueue) -> list[str]:
         index, key, pacer = await self._await_index(queue), bytes.fromhex(command.key), Pacer()
-        current, vhost = index.find_version(key), self._vhost(command.vhost)
-        if current is None or command.seen.follows(current, MAX_SKEW_MS):
+        current, vhost, doubt = index.find_version(key), self._vhost(command.vhost), command.doubt
+        if current is None or doubt.seen.follows(current, MAX_SKEW_MS):
             return []
+        if current.routed_at > doubt.stored_at + MAX_SKEW_MS:
+            return []  # The sessions get it as a new message.
         if (message := self._read_retained(queue, index, key)) is not None:
             _, route, header, body = message
         elif key in index.order.topics and index.order.topics[key].is_deleted:
@@ -266,13 +269,17 @@ class MqttApi(ManagementApi):
             HeaderTemplate(header),
             bytes(body),
         )
+        headers = decode_selected_headers(header, (messages.QOS_HEADER, messages.PUBLISHER_HEADER))
         publisher, postponed = ConfirmedPublisher(self._queues), set()
         for number, session_id in enumerate(command.sessions):
             await pacer.pace()
+            is_local = headers.get(messages.PUBLISHER_HEADER) == get_client_id(session_id)
             subscriptions = [
                 item
                 for item in vhost.mqtt.get_subscriptions(session_id).values()
-                if item.recipient == session_id and topics.matches(item.topic_filter, topic)
+                if item.recipient == session_id
+                and topics.matches(item.topic_filter, topic)
+                and not (is_local and item.options & messages.NO_LOCAL)
             ]
             if not subscriptions or (target := vhost.queues.get(subscriptions[0].queue)) is None:
                 continue
@@ -280,6 +287,8 @@ class MqttApi(ManagementApi):
                 postponed.add(number)
                 continue
             recipient = build_recipient(subscriptions, messages.IS_RETAINED_COPY | messages.IS_CORRECTION)
+            if doubt.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
+                continue  # The session already has it, and must get it exactly once.
             publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
         # The link keeps the copies that take longer, so repeating them would multiply them.
         with suppress(TimeoutError):

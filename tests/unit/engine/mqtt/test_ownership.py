@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from brokers.embedded.engine.core.amqp.errors import AuthorizationPending
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.accounts import Account, Check
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Session
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.packets import Reason
-from tests.sim.system.mqtt.codec import Will
+from tests.sim.system.mqtt.codec import Type, Will
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import Node
 from tests.unit.engine.mqtt.test_abuse import CODEC, connect, send
@@ -88,3 +92,40 @@ def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) ->
         [(number, False, route("", key), header, b"x") for number, key in enumerate(keys)]
     )
     assert [packet.topic for packet in send(node, connection)] == ["open/a", "former"]
+
+
+class Backend:
+    """A ``RemotePermissions`` that allows everything, but needs a request for each topic."""
+
+    def __init__(self, node: Node, failing_key: str | None) -> None:
+        self.has_failed, self._node, self._failing_key = False, node, failing_key
+        self._asked: set[Check] = set()
+
+    def allows(self, check: Check) -> bool:
+        if check.resource == "topic" and check not in self._asked:
+            raise AuthorizationPending(partial(self._ask, check))
+        return check.routing_key != self._failing_key
+
+    def _ask(self, check: Check, retry: Callable[[], None]) -> None:
+        self._asked.add(check)
+        self.has_failed |= check.routing_key == self._failing_key
+        self._node.broker.waiting.append(retry)
+
+    def forget(self) -> None:
+        self._asked.clear()
+
+
+@pytest.mark.parametrize("failing_key", [None, "current", "former"])
+def test_a_slow_or_failed_http_backend_deletes_nothing(failing_key: str | None) -> None:
+    node = Node()
+    connect(node, "current")
+    node.broker.consumers.clear()
+    connection = node.connect()
+    connection.account = Account("guest", "http", (), None, Backend(node, failing_key))
+    send(node, connection, CODEC.connect("c", False, 60, 10, None))
+    for consumer in node.broker.consumers:
+        consumer.deliver([(0, False, route("", "former"), messages.to_header(1, {}, {}, 1, 0), b"x")])
+    received = [packet.topic for packet in send(node, connection) if packet.type is Type.PUBLISH]
+    assert (received, connection.is_released) == (([], True) if failing_key else (["former"], False))
+    assert node.metadata.state.vhosts["/"].mqtt.subscriptions
+    assert not node.broker.settled()

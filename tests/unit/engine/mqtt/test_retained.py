@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import ConnectionSettings
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
@@ -18,7 +19,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.mqtt import MqttState
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.mqtt import messages, topics
-from brokers.embedded.engine.core.mqtt.versions import Version
+from brokers.embedded.engine.core.mqtt.versions import Doubt, Version
 from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.management import mqtt
 from brokers.embedded.engine.node.cluster.rpc import Committer
@@ -277,6 +278,61 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
         await until(lambda: not get_state(node).due_wills)
         await watcher.retain("a", b"end")
         assert await watcher.receive(3) == [b"first", *expected, b"end"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("options", "doubt_age_ms", "is_live", "count"),
+    [
+        (1, 0, True, 2),
+        (1, 60_000, True, 1),
+        (2, 0, True, 1),
+        (2, 0, False, 2),
+        (1 | messages.NO_LOCAL, 0, True, 0),
+    ],
+    ids=["corrected", "published after the doubt", "QoS 2", "QoS 2 after a page", "No Local"],
+)
+def test_a_correction_repeats_no_more_than_it_may(
+    run: Callable[[Scenario], None], options: int, doubt_age_ms: int, is_live: bool, count: int
+) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        client = Client(node)
+        client.send(CODEC.subscribe(1, ["a"], options) + CODEC.publish("a", b"own", 2, 1, True, False))
+        await until(lambda: client.get(Type.PUBREC))
+        doubt = Doubt(Version(1, "other-1"), node.clock.now() - doubt_age_ms, is_live)
+        session_id = get_state(node).sessions["c"].id
+        command = api.CorrectRetained(
+            vhost="/", name=topics.RETAINED_QUEUE, key=b"a".hex(), doubt=doubt, sessions=[session_id]
+        )
+        assert not await node.calls.call_node(node.local.me.id, command)
+        await Client(node, "other").retain("a", b"end")
+        assert await client.receive(count + 1) == [*[b"own"] * count, b"end"]
+
+    run(scenario)
+
+
+def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], None]) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        await (watcher := Client(node, "watcher")).subscribe("a")
+        await (silent := Client(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
+        await watcher.retain("a", b"another device is online")
+        silent.connection.front_end.check_heartbeat(60.0)
+        assert (await watcher.receive(2))[1] == b"offline"
+
+    run(scenario)
+
+
+def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
+    async def scenario(node: Node, link: QueueLink) -> None:
+        devices = [Client(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
+        await until(lambda: all(device.get(Type.CONNACK) for device in devices))
+        raise_disk_alarm(node, True)
+        task_count = len(asyncio.all_tasks())
+        for device in devices:
+            device.connection.on_socket_closed()
+        await until(lambda: link.publishes.backlog_bytes and len(get_state(node).due_wills) == len(devices))
+        assert len(asyncio.all_tasks()) < task_count + len(devices)
 
     run(scenario)
 

@@ -22,6 +22,7 @@ NOW = 100_000
         (Version(NOW, "a", WILL_SEQUENCE), Version(NOW, "b"), False),
         (Version(NOW, "a", WILL_SEQUENCE), Version(NOW - 1, "b"), True),
         (Version(NOW - 5000, "a", WILL_SEQUENCE), Version(NOW, "a"), True),
+        (Version(NOW - 5000, "a", WILL_SEQUENCE), Version(NOW, "b", WILL_SEQUENCE), True),
         (Version(NOW, "a"), Version(NOW - 5000, "a", WILL_SEQUENCE), False),
     ],
 )
@@ -48,7 +49,16 @@ def test_only_a_late_or_contested_last_message_causes_a_doubt(
     for version in versions:
         for session in (b"first", b"second"):
             order.on_copy(b"topic", session, version, NOW, is_live)
-    assert list(order.doubts.values()) == [(versions[-1], NOW)] * 2 * has_doubt
+    assert list(order.doubts.values()) == [(versions[-1], NOW, is_live)] * 2 * has_doubt
+
+
+def test_only_recent_topics_and_deletions_are_remembered() -> None:
+    order = RetainedOrder()
+    order.on_copy(b"copied", b"session", Version(1), 1, True)
+    for key, stored_at in (b"old", 1), (b"deleted", 1), (b"recent", NOW):
+        order.on_value(key, Version(stored_at), stored_at, key == b"deleted")
+    order.forget_old_topics(NOW)
+    assert list(order.topics) == [b"deleted", b"recent"]
 
 
 def test_the_will_of_a_silent_client_counts_from_its_last_packet(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,9 @@ class Check(NamedTuple):
 class RemotePermissions(Protocol):
     """The HTTP backend's decisions for one login."""
 
+    has_failed: bool
+    """True once the backend has not answered. ``allows`` reports that as a refusal."""
+
     def allows(self, check: Check) -> bool:
         """Return the backend's recent decision. Raise ``AuthorizationPending`` if there is none."""
 

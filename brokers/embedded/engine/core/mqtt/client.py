@@ -91,6 +91,7 @@ class MqttFrontEnd:
         """True if the session may have messages from a subscription that it no longer has."""
         self._filters: TopicTrie[str] | None = None
         """The session's subscriptions for that check, built at its first use."""
+        self._awaits_backend = False
         self._silence_ms = 0
         self._connection_id = ""
         """Set once this connection may be in the session's record."""
@@ -303,6 +304,7 @@ class MqttFrontEnd:
         for subscription in subscriptions.values():
             refusal = yield from self._authorize(partial(self._check_subscription, subscription))
             if refusal is not None:
+                self._check_backend()
                 refused[subscription.topic_filter] = None
         yield from self._remove_filters(list(refused))
 
@@ -546,8 +548,21 @@ class MqttFrontEnd:
             check(ResourceKind.QUEUE, subscription.queue)
         check_binding_source(authorizer, vhost, subscription.to_binding(vhost.name))
 
-    def may_receive(self, topic: bytes) -> bool:
-        """Return whether the user may still read a queued message, whatever subscription it was queued for."""
+    def _check_backend(self) -> None:
+        """Raise if a refusal may only be a failure of the HTTP backend, which must not delete anything."""
+        account = self.connection.account
+        if account is not None and account.remote is not None and account.remote.has_failed:
+            raise MqttError(
+                Reason.UNSPECIFIED_ERROR, "the HTTP backend has not answered; connect again later"
+            )
+
+    def may_receive(self, topic: bytes) -> bool | None:
+        """Return whether the user may still read a queued message, whatever subscription it was queued for.
+
+        Return None if the HTTP backend has yet to decide. The deliveries then continue by themselves.
+        """
+        if self._awaits_backend:
+            return None
         if self._filters is None:
             self._filters = TopicTrie()
             for topic_filter in self.vhost.mqtt.get_subscriptions(self.session_id):
@@ -556,9 +571,22 @@ class MqttFrontEnd:
             # The permissions for the current subscriptions are checked, and are reviewed after each change.
             if not self._filters.match((topics.swap_separators(topic).decode(),), WorkBudget()):
                 self._check_subscription(self._create_subscription(topic.decode(), 0, 0))
-        except AmqpError:  # This includes a decision that the HTTP backend has yet to make.
+        except AuthorizationPending as pending:
+            self._awaits_backend = True
+            pending.wait(partial(self.connection.call_isolated, self._resume_deliveries))
+            return None
+        except AmqpError:
             return False
         return True
+
+    def _resume_deliveries(self) -> None:
+        self._awaits_backend = False
+        try:
+            self._check_backend()
+        except MqttError as error:
+            self.connection.fail(error)
+        else:
+            self.deliveries.send_waiting()
 
     def _check_deletion(self, subscription: Subscription) -> None:
         """Apply the permission that RabbitMQ requires to delete the client's queue."""

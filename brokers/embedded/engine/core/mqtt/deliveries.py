@@ -138,7 +138,7 @@ class Deliveries:
         self._settle(finished_tags, Outcome.ACK)
 
     def _send(self, consumer: Consumer, tag: int, delivery: Delivery, finished_tags: list[int]) -> bool:
-        """Send or skip a message. Return False if it has to wait for an acknowledgement."""
+        """Send or skip a message. Return False if it has to wait for an acknowledgement or a permission."""
         position, is_redelivered, route, header, body = delivery
         if header[12:] != self._header:
             self._properties = messages.from_header(header, self._client.service.now())
@@ -153,6 +153,11 @@ class Deliveries:
             packet_id = position % SESSION_PACKET_IDS + 1 if is_own else self._next_shared_id()
             if len(self._in_flight) >= self.receive_maximum or self._is_in_use(packet_id):
                 return False
+        is_allowed: bool | None = is_valid_topic(topic)
+        if is_allowed and is_own and self._client.checks_topics:
+            is_allowed = self._client.may_receive(topic)
+        if is_allowed is None:
+            return False
         remaining_s = None
         if properties.expires_at is not None:
             remaining_s = min(0xFFFF_FFFF, -((self._client.service.now() - properties.expires_at) // 1000))
@@ -162,11 +167,7 @@ class Deliveries:
             finished_tags.append(tag)
             return True
         flags = qos << 1 | properties.has_retain_flag | (packets.DUP_FLAG if is_redelivered else 0)
-        if not (
-            is_valid_topic(topic)
-            and (not (is_own and self._client.checks_topics) or self._client.may_receive(topic))
-            and self._write(flags, topic, packet_id, properties.encoded, remaining_s, body)
-        ):
+        if not (is_allowed and self._write(flags, topic, packet_id, properties.encoded, remaining_s, body)):
             self._settle([tag], Outcome.REJECT)
         elif qos:
             self._in_flight[packet_id] = (

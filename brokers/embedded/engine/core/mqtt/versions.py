@@ -65,11 +65,22 @@ class Version(NamedTuple):
 
     def replaces(self, current: Version, stored_at: int) -> bool:
         """Return whether this message is newer. One that has arrived promptly counts from its arrival."""
+        if self.sequence == current.sequence == WILL_SEQUENCE:
+            return True  # One node sends all wills, so the subscribers of a shared topic have this order too.
         return self.follows(current) or not (self.has_source_of(current) or self.is_late(stored_at))
+
+
+class Doubt(NamedTuple):
+    seen: Version
+    """The version of the session's last message."""
+    stored_at: int
+    is_live: bool = False
+    """False if that message belongs to a page, or if the session may have none."""
 
 
 class _Topic(NamedTuple):
     version: Version
+    stored_at: int
     is_deleted: bool = False
     rival_at: int = 0
     """The time of the latest message that has another source than ``version``."""
@@ -82,8 +93,8 @@ class RetainedOrder:
         self.now = 0
         self.on_doubt: Callable[[RetainedOrder], None] = lambda order: None
         self.topics: OrderedDict[bytes, _Topic] = OrderedDict()
-        self.doubts: OrderedDict[tuple[bytes, bytes], tuple[Version, int]] = OrderedDict()
-        """By routing key and session, oldest first: the version of its last message, and when that was stored.
+        self.doubts: OrderedDict[tuple[bytes, bytes], Doubt] = OrderedDict()
+        """By routing key and session, oldest first.
 
         An empty session stands for those that have subscribed while the message was on its way.
         """
@@ -94,21 +105,26 @@ class RetainedOrder:
 
     def on_value(self, key: bytes, version: Version, stored_at: int, is_deleted: bool) -> None:
         """Handle a new value in the queue of the retained messages."""
-        self._remember(key, _Topic(version, is_deleted))
+        self._remember(key, _Topic(version, stored_at, is_deleted))
         # A new subscription waits for the messages in transit, but only for this long.
-        self._set_doubt(key, b"", version, stored_at, 0 < version.routed_at < stored_at - MAX_SKEW_MS)
+        self._set_doubt(key, b"", Doubt(version, stored_at), 0 < version.routed_at < stored_at - MAX_SKEW_MS)
 
     def on_copy(self, key: bytes, session: bytes, version: Version, stored_at: int, is_live: bool) -> None:
         """Handle a message in a session queue. It ``is_live`` unless it belongs to a page."""
-        newest, _, rival_at = self.topics.get(key) or _Topic(version)
+        newest, _, _, rival_at = self.topics.get(key) or _Topic(version, stored_at)
         if version != newest and not version.has_source_of(newest):
             rival_at = max(rival_at, min(version.at, newest.at))
         is_newest = version.follows(newest)
-        self._remember(key, _Topic(version if is_newest else newest, rival_at=rival_at))
+        self._remember(key, _Topic(version if is_newest else newest, stored_at, rival_at=rival_at))
         is_contested = not is_newest or version.at < rival_at + MAX_SKEW_MS
-        self._set_doubt(
-            key, session, version, stored_at, is_contested or (is_live and version.is_late(stored_at))
-        )
+        has_doubt = is_contested or (is_live and version.is_late(stored_at))
+        self._set_doubt(key, session, Doubt(version, stored_at, is_live), has_doubt)
+
+    def forget_old_topics(self, now: int) -> None:
+        """Free the memory of the topics that are quiet. Only a deletion is recorded nowhere else."""
+        for key, topic in list(self.topics.items()):
+            if topic.stored_at < now - MAX_DOUBT_AGE_MS and not topic.is_deleted:
+                del self.topics[key]
 
     def _remember(self, key: bytes, topic: _Topic) -> None:
         self.topics[key] = topic
@@ -116,15 +132,13 @@ class RetainedOrder:
         if len(self.topics) > MAX_TOPICS:
             self.topics.popitem(last=False)
 
-    def _set_doubt(
-        self, key: bytes, session: bytes, version: Version, stored_at: int, has_doubt: bool
-    ) -> None:
+    def _set_doubt(self, key: bytes, session: bytes, doubt: Doubt, has_doubt: bool) -> None:
         self.doubts.pop((key, session), None)
-        if has_doubt and stored_at > self.now - MAX_DOUBT_AGE_MS:
-            self.add_doubt(key, session, version, stored_at)
+        if has_doubt and doubt.stored_at > self.now - MAX_DOUBT_AGE_MS:
+            self.add_doubt(key, session, doubt)
             self.on_doubt(self)
 
-    def add_doubt(self, key: bytes, session: bytes, version: Version, stored_at: int) -> None:
-        self.doubts.setdefault((key, session), (version, stored_at))
+    def add_doubt(self, key: bytes, session: bytes, doubt: Doubt) -> None:
+        self.doubts.setdefault((key, session), doubt)
         if len(self.doubts) > MAX_DOUBTS:
             self.doubts.popitem(last=False)

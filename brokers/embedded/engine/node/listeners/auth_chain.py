@@ -241,6 +241,7 @@ class HttpPermissions:
         self._grants_key, self._refusals_key = object(), object()
         """Parts of the keys in ``AuthChain.decisions``. Replacing one discards its entries."""
         self._pending_count = 0
+        self.has_failed = False
 
     def allows(self, check: Check) -> bool:
         for key in (self._refusals_key, self._grants_key):
@@ -286,4 +287,5 @@ class HttpPermissions:
         if self._client_id is not None:
             parameters["variable_map.client_id" if path == "topic" else "client_id"] = self._client_id
         verdict = await self._chain.http.ask(path, parameters, user, uses_cache=uses_cache)
+        self.has_failed |= verdict is None
         return verdict is not None and verdict.is_allowed

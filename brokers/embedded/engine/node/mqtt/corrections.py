@@ -11,7 +11,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.mqtt import get_client_id
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
-from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, RetainedOrder, Version
+from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Doubt, RetainedOrder, Version
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -34,7 +34,7 @@ async def resolve_doubts(
     pause_s, pacer = MIN_PAUSE_S, Pacer()
     while order.doubts and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
         quiet_at = cluster.clock.now() - QUIET_MS
-        if next(iter(order.doubts.values()))[1] > quiet_at or not cluster.lease.is_valid():
+        if next(iter(order.doubts.values())).stored_at > quiet_at or not cluster.lease.is_valid():
             await asyncio.sleep(MIN_PAUSE_S)
             continue
         try:  # The retained messages must have every value that the sessions have.
@@ -45,30 +45,30 @@ async def resolve_doubts(
         due = [
             item
             for item in islice(order.doubts.items(), BATCH_SIZE * (not has_failed))
-            if item[1][1] <= quiet_at
+            if item[1].stored_at <= quiet_at
         ]
         for subject, _ in due:
             del order.doubts[subject]
-        sessions: dict[tuple[bytes, Version], list[str]] = {}
-        for (key, session), (version, _) in due:
+        sessions: dict[tuple[bytes, Doubt], list[str]] = {}
+        for (key, session), doubt in due:
             if session:
-                sessions.setdefault((key, version), []).append(session.decode(errors="replace"))
+                sessions.setdefault((key, doubt), []).append(session.decode(errors="replace"))
                 continue
             for trie in list(virtual_host.mqtt.tries.values()):
                 for item in trie.match((key.decode(errors="replace"),), WorkBudget(1 << 62)):
                     record = virtual_host.mqtt.sessions.get(get_client_id(item.session_id))
-                    if record is not None and record.subscribed_at > version.subscribed_at:
-                        order.add_doubt(key, item.session_id.encode(), Version(0), 0)
+                    if record is not None and record.subscribed_at > doubt.seen.subscribed_at:
+                        order.add_doubt(key, item.session_id.encode(), Doubt(Version(0), doubt.stored_at))
                 await pacer.pace()
         commands = (
-            api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), seen=seen, sessions=names)
-            for (key, seen), names in sessions.items()
+            api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), doubt=doubt, sessions=names)
+            for (key, doubt), names in sessions.items()
         )
         results = await asyncio.gather(*(_correct(cluster, command) for command in commands))
-        for (key, seen), remaining in zip(sessions, results, strict=True):
+        for (key, doubt), remaining in zip(sessions, results, strict=True):
             has_failed |= bool(remaining)
             for name in remaining:
-                order.add_doubt(key, name.encode(), seen, 0)
+                order.add_doubt(key, name.encode(), doubt)
         if has_failed:
             if pause_s < MAX_PAUSE_S <= 2 * pause_s:
                 _log.warning(

@@ -8,11 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
-from brokers.embedded.engine.core.metadata.mqtt import Will
-from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.pacing import STEP_S, FairQueue
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
-from brokers.embedded.engine.node.mqtt.wills import Wills
+from brokers.embedded.engine.node.mqtt.wills import DueWill, Wills
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -36,7 +34,13 @@ class SessionExpiry:
         self, cluster: ClusterLayer, queues: Queues, lost_nodes: LostNodes, sessions: MqttSessions
     ) -> None:
         self._cluster, self._lost_nodes, self._sessions = cluster, lost_nodes, sessions
-        self._wills = Wills(cluster, queues, lambda: bool(self._live_boots) and cluster.lease.is_valid())
+        self._wills = Wills(
+            cluster,
+            queues,
+            sessions.start_task,
+            lambda: bool(self._live_boots) and cluster.lease.is_valid(),
+            self._on_will_done,
+        )
         self._live_boots: set[str] = set()
         """The prefixes of the connection IDs of live nodes. Empty unless this node has the duties."""
         self._scan_at = 0
@@ -85,7 +89,7 @@ class SessionExpiry:
         for will in vhost.mqtt.due_wills.get(client_id, ()):
             if (key, will.id) not in self._busy:
                 self._busy.add((key, will.id))
-                self._sessions.start_task(self._publish_will(vhost, client_id, will))
+                self._wills.publish(DueWill(vhost, client_id, will))
         if (session := vhost.mqtt.find(client_id)) is None or (key, "") in self._busy:
             return
         if session.is_connected:
@@ -112,9 +116,9 @@ class SessionExpiry:
 
         self._sessions.submit(change, done)
 
-    async def _publish_will(self, vhost: VHost, client_id: str, will: Will) -> None:
-        if await self._wills.publish(vhost, client_id, will):
-            self._change(changes.ForgetWill(vhost.name, client_id, will.id))
+    def _on_will_done(self, due: DueWill, is_finished: bool) -> None:
+        if is_finished:
+            self._change(changes.ForgetWill(due.vhost.name, due.client_id, due.will.id))
         else:
-            self._busy.discard(((vhost.name, client_id), will.id))
-            self.check_soon(vhost.name, [client_id])
+            self._busy.discard(((due.vhost.name, due.client_id), due.will.id))
+            self.check_soon(due.vhost.name, [due.client_id])

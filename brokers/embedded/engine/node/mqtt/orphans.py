@@ -29,7 +29,7 @@ class Orphans:
     def __init__(self, cluster: ClusterLayer, queues: Queues) -> None:
         self._metadata, self._scheduler, self._lease = cluster.metadata, cluster.scheduler, cluster.lease
         self._transient_queue = topics.get_transient_queue(cluster.local.me.name)
-        self._queues = queues
+        self._queues, self._clock = queues, cluster.clock
         self._ended: deque[tuple[float, str, str]] = deque()
         """The due time, virtual host and name of each recipient that may have ended."""
         self._unknown_since: dict[tuple[str, str], float] = {}
@@ -77,15 +77,19 @@ class Orphans:
             self._queues.schedule_leader(replica)
 
     def _find_unknown(self, now: float) -> Iterator[None]:
-        """Visit the recipients that have messages. This also frees the index of expired messages."""
+        """Visit the recipients that have messages. This also frees what the indexes no longer need."""
         previous, self._unknown_since = self._unknown_since, {}
         for vhost in list(self._metadata.state.vhosts.values()):
-            for name in (*topics.REPLICATED_QUEUES, self._transient_queue):
+            for name in (*topics.REPLICATED_QUEUES, self._transient_queue, topics.RETAINED_QUEUE):
                 replica = self._find_replica(vhost, name)
                 recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
-                for key in () if recipients is None else list(recipients.backlogs):
+                if recipients is None:
+                    continue
+                recipients.order.forget_old_topics(self._clock.now())
+                yield
+                for key in () if recipients.is_last_value else list(recipients.backlogs):
                     recipient = decode_recipient(key)
-                    if recipients and recipients.peek(key) and not vhost.mqtt.has_recipient(recipient):
+                    if recipients.peek(key) and not vhost.mqtt.has_recipient(recipient):
                         since = self._unknown_since[vhost.name, recipient] = previous.get(
                             (vhost.name, recipient), now
                         )

@@ -1,10 +1,11 @@
-"""Publishes due wills on the metadata leader. Each will, and each of its queues, proceeds independently."""
+"""Publishes due wills on the metadata leader. A lost node can leave thousands, so they run in time slices."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -15,14 +16,13 @@ from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.metadata.authorization import MqttClient
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.mqtt import Will
-from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, packets
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, swap_separators, unqualify_client_id
 from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, Version
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
-from brokers.embedded.engine.node.queues.forwarder import Forwarder
+from brokers.embedded.engine.node.queues.forwarder import Attempt, Forwarder
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterLayer
@@ -37,90 +37,123 @@ MAX_RETRIED_WILLS = 16
 _log = logging.getLogger(__name__)
 
 
-class Wills:
-    """``has_duties`` returns whether this node is still the one that publishes wills."""
+@dataclass(slots=True)
+class DueWill:
+    vhost: VHost
+    client_id: str
+    will: Will
+    header: bytes = b""
+    """Empty until the will is routed."""
+    groups: tuple[int, ...] = ()
+    """The queues that have yet to store it."""
+    pause_s: float = 0.0
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, has_duties: Callable[[], bool]) -> None:
-        self._cluster, self._queues, self._has_duties = cluster, queues, has_duties
-        self._forwarder: Forwarder[asyncio.Future[bool]] = Forwarder(
-            partial(_resolve, True), partial(_resolve, False), frees_space=False
-        )
+    def __str__(self) -> str:
+        return f"the will of MQTT client {self.client_id!r} in vhost {self.vhost.name!r}"
 
-    async def publish(self, vhost: VHost, client_id: str, will: Will) -> bool:
-        """Publish a will, or drop it with a reason. Return False if that is left to the next metadata leader."""
-        now, key = self._cluster.clock.now(), swap_separators(will.topic).decode()
-        version = Version(will.ended_at, will.id, WILL_SEQUENCE, now, vhost.mqtt.subscribed_at)
-        extra: dict[str, object] = {messages.PUBLISHER_HEADER: client_id}
-        if will.is_retained:
-            extra |= messages.build_retained_headers(will.owner, client_id, version)
-        properties = packets.decode_properties(will.properties, packets.WILL_PROPERTIES)
-        header = messages.to_header(will.qos, properties, extra, len(will.payload), now)
-        name = f"the will of MQTT client {client_id!r} in vhost {vhost.name!r}"
 
-        async def check() -> VHost:
-            """Raise ``AmqpError`` if the will must no longer be published."""
-            if will.is_retained and await self._is_outdated(vhost.name, key, version):
-                raise precondition_failed("its topic has a newer retained value")
-            metadata = self._cluster.metadata
-            metadata.state.exchange(vhost.name, will.exchange)
-            if will.user:
-                client = MqttClient(will.user, unqualify_client_id(client_id))
-                authorize_publish(metadata, vhost.name, client, will.exchange, (key,))
-            return metadata.state.vhost(vhost.name)
+class Wills(Forwarder[DueWill]):
+    """Retries each will only for the queues that have rejected it.
 
-        async def publish_to(queue: QueueInfo) -> bool:
-            pause_s = MIN_PAUSE_S
-            while not await self._send(queue, will, join_route(will.exchange, key), header):
-                if pause_s == MIN_PAUSE_S:
-                    _log.warning("%s waits for queue %r, which is full or fenced", name, queue.name)
-                await asyncio.sleep(pause_s)
-                pause_s = min(MAX_PAUSE_S, 2 * pause_s)
-                try:
-                    wills = (await check()).mqtt.due_wills.get(client_id, ())
-                    if will in wills[:-MAX_RETRIED_WILLS]:
-                        raise precondition_failed(f"the client has {MAX_RETRIED_WILLS} newer wills")
-                except AmqpError as error:
-                    _log.warning("%s is dropped for queue %r: %s", name, queue.name, error.text)
-                    break
-                if will not in wills or not self._has_duties():
-                    return False
-            return True
+    Args:
+        has_duties: Returns whether this node is still the one that publishes wills.
+        on_done: Receives a will, and False if it is left to the next metadata leader.
+    """
 
-        try:
-            vhost = await check()
-            queues = list(find_queues(vhost, will.exchange, key, lazy_headers(header)))
-        except AmqpError as error:
-            _log.warning("%s is dropped: %s", name, error.text)
-            return True
-        if will.is_retained and (retained := vhost.queues.get(RETAINED_QUEUE)) and retained not in queues:
-            queues.append(retained)
-        return self._has_duties() and all(await asyncio.gather(*map(publish_to, queues)))
+    def __init__(
+        self,
+        cluster: ClusterLayer,
+        queues: Queues,
+        start_task: Callable[[Coroutine[None, None, None]], None],
+        has_duties: Callable[[], bool],
+        on_done: Callable[[DueWill, bool], None],
+    ) -> None:
+        super().__init__(self._on_stored, self._retry_later, frees_space=False)
+        self._cluster, self._queues, self._start_task = cluster, queues, start_task
+        self._has_duties, self._on_done = has_duties, on_done
 
-    async def _send(self, queue: QueueInfo, will: Will, route: bytes, header: bytes) -> bool:
-        """Return whether a queue needs no retry. The unique key lets it drop the next leader's repetition."""
-        if queue.group not in self._cluster.metadata.state.by_group:
-            return True
-        link, is_stored = self._queues.link(queue), self._cluster.scheduler.loop.create_future()
-        self._forwarder.forward(
-            is_stored, [link], route, header, will.payload, unique_keys=[will.id.encode()]
-        )
-        self._cluster.scheduler.wake()
-        # Each retry would produce another dead letter.
-        return await is_stored or (link.settings.dead_letters_rejected_publishes and not link.crashed)
+    def publish(self, due: DueWill) -> None:
+        session = due.vhost.mqtt.sessions.get(due.client_id)
+        if due.will.is_retained and session is not None and session.connection != due.will.id:
+            self._start_task(self._send_unless_outdated(due))
+        else:
+            self._run_soon(self._send, due)
 
-    async def _is_outdated(self, vhost: str, key: str, version: Version) -> bool:
-        """Return whether a newer retained value is known. Unlike MQTT subscribers, others get no correction."""
-        command = api.GetRetainedVersion(vhost=vhost, name=RETAINED_QUEUE, key=key.encode().hex())
+    async def _send_unless_outdated(self, due: DueWill) -> None:
+        """Drop the will of a client that has returned if its topic has a newer value."""
+        key, current = swap_separators(due.will.topic), None
+        command = api.GetRetainedVersion(vhost=due.vhost.name, name=RETAINED_QUEUE, key=key.hex())
         try:
             async with asyncio.timeout(VERSION_TIMEOUT_S):
                 current = await self._cluster.calls.call_node(self._cluster.local.me.id, command)
         except (ControlError, TimeoutError) as error:
+            # That queue must not hold up the others, and orders the will by itself.
             _log.debug("the retained value of %r is unknown: %r", key, error)
-            return False  # That queue must not hold up the others, and orders the will by itself.
-        return current is not None and not version.follows(current)
+        version = Version(due.will.ended_at, due.will.id, WILL_SEQUENCE)
+        if current is None or version.replaces(current, 0):
+            self._run_soon(self._send, due)
+        else:
+            _log.warning("%s is dropped: the client has returned, and the topic has a newer value", due)
+            self._on_done(due, True)
 
+    def _send(self, due: DueWill) -> None:
+        will, metadata = due.will, self._cluster.metadata
+        key = swap_separators(will.topic).decode()
+        if not self._has_duties():
+            self._on_done(due, False)
+            return
+        try:
+            due.vhost = metadata.state.vhost(due.vhost.name)  # A snapshot replaces it.
+            metadata.state.exchange(due.vhost.name, will.exchange)
+            if will.user:
+                client = MqttClient(will.user, unqualify_client_id(due.client_id))
+                authorize_publish(metadata, due.vhost.name, client, will.exchange, (key,))
+            if not due.header:
+                self._route(due, key)
+            elif will not in due.vhost.mqtt.due_wills.get(due.client_id, ())[-MAX_RETRIED_WILLS:]:
+                raise precondition_failed(
+                    f"it is not among the client's {MAX_RETRIED_WILLS} latest due wills"
+                )
+        except AmqpError as error:
+            _log.warning("%s is dropped: %s", due, error.text)
+            self._on_done(due, True)
+            return
+        by_group = metadata.state.by_group
+        links = [self._queues.link(by_group[group]) for group in due.groups if group in by_group]
+        # The unique key lets the queues drop the next leader's repetition.
+        route = join_route(will.exchange, key)
+        self.forward(due, links, route, due.header, will.payload, unique_keys=[will.id.encode()])
+        self._cluster.scheduler.wake()
 
-def _resolve(is_stored: bool, results: list[asyncio.Future[bool]]) -> None:
-    for result in results:
-        if not result.cancelled():
-            result.set_result(is_stored)
+    def _route(self, due: DueWill, key: str) -> None:
+        will, vhost, now = due.will, due.vhost, self._cluster.clock.now()
+        extra: dict[str, object] = {messages.PUBLISHER_HEADER: due.client_id}
+        if will.is_retained:
+            version = Version(will.ended_at, will.id, WILL_SEQUENCE, now, vhost.mqtt.subscribed_at)
+            extra |= messages.build_retained_headers(will.owner, due.client_id, version)
+        properties = packets.decode_properties(will.properties, packets.WILL_PROPERTIES)
+        due.header = messages.to_header(will.qos, properties, extra, len(will.payload), now)
+        queues = list(find_queues(vhost, will.exchange, key, lazy_headers(due.header)))
+        if will.is_retained and RETAINED_QUEUE in vhost.queues:
+            queues.append(vhost.queues[RETAINED_QUEUE])
+        due.groups = tuple(dict.fromkeys(queue.group for queue in queues))
+
+    def _finish(self, attempt: Attempt[DueWill]) -> bool:
+        due, rejected = attempt.receipt, [link for link in attempt.rejected if not self._is_final(link)]
+        if rejected and not due.pause_s:
+            _log.warning("%s waits for queue %r, which is full or fenced", due, rejected[0].name)
+        due.groups = tuple(link.group for link in rejected)
+        return not rejected
+
+    def _on_stored(self, wills: list[DueWill]) -> None:
+        for due in wills:
+            self._on_done(due, True)
+
+    def _retry_later(self, wills: list[DueWill]) -> None:
+        for due in wills:
+            due.pause_s = min(MAX_PAUSE_S, max(MIN_PAUSE_S, 2 * due.pause_s))
+            self._cluster.scheduler.loop.call_later(due.pause_s, self._run_soon, self.publish, due)
+
+    def _run_soon(self, step: Callable[[DueWill], None], due: DueWill) -> None:
+        self._cluster.scheduler.slice.run(partial(step, due), vhost=due.vhost.name)
+        self._cluster.scheduler.wake()

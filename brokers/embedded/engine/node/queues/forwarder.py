@@ -173,6 +173,10 @@ class Forwarder(Generic[Receipt]):
         if rejected:
             self._on_rejected(rejected)
 
+    def _is_final(self, link: QueueLink) -> bool:
+        """Return whether a rejection must not be retried, because each one would produce another dead letter."""
+        return link.settings.dead_letters_rejected_publishes and not link.crashed
+
     def _finish(self, attempt: Attempt[Receipt]) -> bool:
         """Return whether a message is confirmed. A deleted queue is ignored, unless no other has the message."""
         return bool(attempt.accepted) and not attempt.rejected
@@ -198,10 +202,6 @@ class PositionForwarder(Forwarder[int]):
     def omit_stored(self, position: int, links: Sequence[QueueLink]) -> list[QueueLink]:
         """Return the ``links`` whose queues have no copy of the message yet."""
         return [link for link in links if not self._copies.has(link.group, position)]
-
-    def _is_final(self, link: QueueLink) -> bool:
-        """Return whether a rejection must not be retried, because each one would produce another dead letter."""
-        return link.settings.dead_letters_rejected_publishes and not link.crashed
 
     def _finish(self, attempt: Attempt[int]) -> bool:
         attempt.accepted += filter(self._is_final, attempt.rejected)
