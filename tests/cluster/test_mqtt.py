@@ -19,6 +19,7 @@ from tests.auth_service import PASSWORD, PATHS, auth_service
 from tests.cluster.clients import channel_on, get
 from tests.cluster.harness import free_base_port
 from tests.cluster.mqtt import Device, MqttCluster, properties
+from tests.cluster.shovels import Queue, Shovel
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -245,6 +246,25 @@ def test_rejected_message_is_not_acknowledged(cluster: MqttCluster, connect: Con
     old.client.publish("a", b"1", 1)
     old.disconnects.get(timeout=WAIT_TIMEOUT_S)
     assert old.acks.empty()
+
+
+def test_a_shovels_retries_reach_each_session_of_a_full_queue_once(
+    cluster: MqttCluster, connect: Connect
+) -> None:
+    names = [name for name in map(str, range(200)) if get_replicated_queue(name) == get_replicated_queue("0")]
+    port = cluster.node("node1").amqp
+    with closing(Shovel(cluster, Queue(port, is_local=True), Queue(port, is_local=True))) as shovel:
+        shovel.fill(1)
+        dead = {"dead-letter-exchange": "", "dead-letter-routing-key": shovel.destination.name}
+        set_policy(cluster, {"max-length": 1, "overflow": "reject-publish-dlx", **dead})
+        devices = [connect("node1", name, is_persistent=True) for name in names[:4]]
+        for device in devices:
+            device.subscribe("a")
+        shovel.define(dest_queue=None, dest_exchange="amq.topic", dest_exchange_key="a")
+        assert [device.payloads(1) for device in devices] == [[b"0"]] * 4
+        cluster.wait_for(lambda: shovel.wait_for("running").forwarded, "the message is confirmed")
+        assert all(device.messages.empty() for device in devices)
+        assert shovel.destination.count() < len(devices)
 
 
 def test_permissions_use_the_client_id_and_apply_to_connected_clients(

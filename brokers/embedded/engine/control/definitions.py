@@ -314,8 +314,20 @@ def definitions_of(items: Iterable[Item], sections: Iterable[str] = ()) -> dict[
 
 
 def for_backup(definitions: Definitions) -> dict[str, list[Any]]:
-    """Remove the cluster's identity, and the section of the global parameters if it has nothing else."""
+    """Remove the cluster's identity, and the section of the global parameters if it has nothing else.
+
+    A backup keeps the messages of a shovel's queue, but not its bindings: the restored shovel binds a new one.
+    """
     sections = {section: list(rows) for section, rows in definitions.items() if section != GLOBAL_PARAMETERS}
+    abandoned = {
+        Item("queues", row)
+        for row in sections.get("queues", ())
+        if isinstance(arguments := row.get("arguments"), Mapping)
+        and arguments.get(INTERNAL_PURPOSE) == SHOVEL
+    }
+    if abandoned and "bindings" in sections:
+        bindings = items_of(sections, "bindings")
+        sections["bindings"] = [item.row for item in bindings if abandoned.isdisjoint(item.ends)]
     return sections | definitions_of(
         item for item in items_of(definitions, GLOBAL_PARAMETERS) if not item.is_cluster_identity
     )

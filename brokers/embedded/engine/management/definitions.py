@@ -19,7 +19,6 @@ from brokers.embedded.engine.core.messages.table_values import (
     arguments_to_json,
     fields_to_json,
 )
-from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import (
@@ -231,8 +230,5 @@ def _has_exported_ends(vhost: VHost, binding: Binding, is_complete: bool) -> boo
     if not (is_complete or vhost.exchanges[binding.source].durable):
         return False
     if binding.kind is ResourceKind.QUEUE:
-        queue = vhost.queues[binding.destination]
-        # A backup keeps the messages of a shovel's queue, but the restored shovel binds a new one.
-        is_abandoned = not is_complete and queue.arguments.get(INTERNAL_PURPOSE) == SHOVEL
-        return _is_exported(queue, is_complete) and not is_abandoned
+        return _is_exported(vhost.queues[binding.destination], is_complete)
     return is_complete or vhost.exchanges[binding.destination].durable

@@ -5,13 +5,18 @@ from __future__ import annotations
 from functools import cache
 from unittest.mock import MagicMock, Mock, call
 
-from brokers.embedded.engine.core.memory import CachePool
-from brokers.embedded.engine.node.queues.ordered import OrderedTarget
+from brokers.embedded.engine.core.memory import CachePool, MemoryBudget
+from brokers.embedded.engine.node.listeners.publish_router import PublishRouter
+from brokers.embedded.engine.node.queues.ordered import MAX_REJECTIONS, OrderedTarget
 from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, ConfirmAggregator, pin_target
 
 
+def create_link(group: int) -> Mock:
+    return Mock(group=group, is_congested=False, publishes=Mock(copier=None))
+
+
 def test_a_rejection_lasts_until_the_resume_and_retains_no_queue() -> None:
-    link, channel = Mock(), Mock(resumed_after=0)
+    link, channel = create_link(1), Mock(resumed_after=0)
     target = OrderedTarget(Mock(), [link], {}, Mock(), Mock(), MagicMock(), CachePool(1 << 20))
     target.publish(channel, 1, b"", b"", b"sent", True)
     link.publishes.ends = []  # The batch is closed.
@@ -31,14 +36,13 @@ class Fanout:
 
     def __init__(self) -> None:
         self.channel, self.pool, self.tag = Mock(resumed_after=0), CachePool(1 << 20), 0
-        self.healthy, self.full = (Mock(group=group, is_congested=False) for group in (1, 2))
+        self.healthy, self.full = create_link(1), create_link(2)
         self.healthy.publishes.add.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
         for add in (self.full.publishes.add, self.full.publishes.add_retry):
             add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
         self.admit, links = Mock(), [self.healthy, self.full]
-        self.target = OrderedTarget(
-            Mock(), links, {}, cache(ConfirmAggregator), self.admit, MagicMock(), self.pool
-        )
+        flow = Mock(published=0, exchange=Mock(routed=0, extra_copies=0))
+        self.target = OrderedTarget(Mock(), links, {}, cache(ConfirmAggregator), self.admit, flow, self.pool)
 
     def publish(self, *bodies: bytes) -> list[bytes]:
         """Return all bodies that the healthy queue has stored so far."""
@@ -73,6 +77,41 @@ def test_a_retry_is_confirmed_after_the_full_queue_is_unbound() -> None:
     fanout.publish(b"a")
     fanout.target.links = [fanout.healthy]
     assert (fanout.publish(b"a"), fanout.channel.on_acked.mock_calls) == ([b"a"], [call(2, 2)])
+
+
+def test_low_memory_does_not_multiply_a_retry() -> None:
+    fanout, memory = Fanout(), MemoryBudget(1 << 30)
+    router = PublishRouter(Mock(), 1, Mock(memory=memory), Mock(), Mock(), Mock(), Mock())
+    fanout.target.pool = router._rejection_pool
+    for _ in range(10):
+        memory.adjust(memory.limit_bytes * 9 // 10)
+        assert fanout.publish(b"a") == [b"a"]
+
+
+def test_a_queue_dead_letters_a_retry_once_if_the_route_is_random() -> None:
+    fanout, other = Fanout(), create_link(3)
+    other.publishes.add.side_effect = other.publishes.add_retry.side_effect = (
+        fanout.full.publishes.add.side_effect
+    )
+    for link in (fanout.full, other) * 3:
+        fanout.target.links = [link]
+        fanout.publish(b"a")
+    assert (fanout.full.publishes.add.call_count, other.publishes.add.call_count) == (1, 1)
+
+
+def test_a_whole_window_can_be_confirmed_at_once() -> None:
+    """An MQTT session queue confirms a message without recipients while it is added."""
+    fanout = Fanout()
+    fanout.target.links, publishes = [fanout.healthy], fanout.healthy.publishes
+    confirm, publishes.add.side_effect = publishes.add.side_effect, None
+    fanout.publish(b"first")
+    publishes.ends, publishes.add.side_effect = (
+        [],
+        confirm,
+    )  # The batch is closed, so the others are held.
+    fanout.publish(*[b"held"] * MAX_REJECTIONS)
+    publishes.add.call_args.args[0].on_acked(1, 1)
+    assert fanout.channel.on_acked.call_count == 1 + MAX_REJECTIONS
 
 
 def test_an_abandoned_retry_hides_no_later_message() -> None:

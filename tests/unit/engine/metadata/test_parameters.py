@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from brokers.embedded.engine.control.definitions import compare, items_of, without_link_resources
+from brokers.embedded.engine.control.definitions import compare, for_backup, items_of, without_link_resources
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.links.admission import (
     Author,
@@ -204,6 +204,8 @@ def test_exports_omit_the_private_resources_of_links() -> None:
     asyncio.run(target.call("import_definitions", {"definitions": definitions}))
     backup = export(target._state)
     assert (len(backup["queues"]), [row["destination"] for row in backup["bindings"]]) == (2, ["orders"])
+    # A backup of RabbitMQ or of a file is verified, and a move is checked, by this comparison.
+    assert compare(items_of(for_backup(definitions)), backup)[0] == []
 
 
 def test_snapshots_and_standbys_follow_every_change(site: Metadata) -> None:

@@ -91,6 +91,8 @@ class _Original:
     template: HeaderTemplate
     recipients: Sequence[Recipient]
     unique_keys: Sequence[bytes]
+    reached: set[str] | None
+    is_retry: bool
     copied_count: int = 0
     answered_count: int = 0
     is_rejected: bool = False
@@ -126,8 +128,14 @@ class Copier:
         header: bytes,
         body: bytes | memoryview,
         unique_keys: Sequence[bytes] = (),
+        reached: set[str] | None = None,
+        is_retry: bool = False,
     ) -> None:
-        """Publish a message like ``LinkPublishes.add``, or like ``add_unique`` if it has keys."""
+        """Publish a message like ``LinkPublishes.add``, or like ``add_unique`` if it has keys.
+
+        A full queue can reject only some copies. The recipients in ``reached`` get none, and those whose copy is
+        stored are added to it.
+        """
         if header[12:] != self._properties:
             self._properties, self._template = header[12:], HeaderTemplate(header)
             self._headers = decode_selected_headers(header, _INSPECTED_HEADERS)
@@ -135,11 +143,15 @@ class Copier:
             recipients = self._select(route, self._headers)
         except WorkLimitExceeded:
             recipients = None
+        if recipients and reached:
+            recipients = [item for item in recipients if item.name not in reached]
         if not recipients:
             if sink is not None:
                 (sink.on_nacked if recipients is None else sink.on_acked)(tag, tag)
             return
-        original = _Original(sink, tag, route, header, body, self._template, recipients, unique_keys)
+        original = _Original(
+            sink, tag, route, header, body, self._template, recipients, unique_keys, reached, is_retry
+        )
         self._waiting.append(original)
         if sink is not None:
             self._unconfirmed.append(original)
@@ -211,7 +223,7 @@ class Copier:
         while self._waiting and publishes.backlog_bytes - self._waiting_bytes < MAX_UNCOMMITTED_BYTES:
             if self._step_copies >= MAX_COPIES_PER_STEP:
                 self._link.schedule_flush()  # Within a flush, this has no effect, but one follows the commit.
-                return
+                break
             original = self._waiting[0]
             self._step_copies += 1
             recipient = original.recipients[original.copied_count]
@@ -220,10 +232,12 @@ class Copier:
             if original.copied_count == len(original.recipients):
                 self._hold(self._waiting.popleft(), -1)
             self._tag += original.sink is not None
+            publishes.mark_retries(original.is_retry)
             for key in original.unique_keys:
                 publishes.add_next_key(key + recipient.name.encode())
             sink = None if original.sink is None else self
             publishes.add(sink, self._tag, original.route, header, original.body, True)
+        publishes.mark_retries(False)
 
     def on_acked(self, first: int, last: int) -> None:
         self._answer(last - first + 1, is_rejected=False)
@@ -241,6 +255,9 @@ class Copier:
             original = self._unconfirmed[0]
             step = min(count, len(original.recipients) - original.answered_count)
             count -= step
+            if original.reached is not None and not is_rejected:
+                start = original.answered_count
+                original.reached.update([item.name for item in original.recipients[start : start + step]])
             original.answered_count += step
             original.is_rejected |= is_rejected
             if original.answered_count == len(original.recipients) and (sink := original.sink) is not None:

@@ -249,13 +249,17 @@ class LinkPublishes:
             self.copier.add(sink, tag, route, header, body, keys)
 
     def add_retry(self, sink: ConfirmSink, tag: int, route: bytes, header: bytes, body: bytes) -> None:
-        """Add a message that the queue has rejected before, in a batch of its own. See ``entries.RETRY_FLAG``."""
-        if self.ends:
-            self.close_batch()
-        self._retry_flag = entries.RETRY_FLAG if self.copier is None else 0
+        """Add a message that the queue has rejected before, in a batch of its own."""
+        self.mark_retries(True)
         self.add(sink, tag, route, header, body)
-        if self.ends:
+        self.mark_retries(False)
+
+    def mark_retries(self, is_retry: bool) -> None:
+        """Begin or end a run of messages that get ``entries.RETRY_FLAG``, and so batches of their own."""
+        flag = entries.RETRY_FLAG if is_retry else 0
+        if flag != self._retry_flag and self.ends:
             self.close_batch()
+        self._retry_flag = flag
 
     def add_next_key(self, key: bytes) -> None:
         self._keys.append(create_unique_key(len(self.ends), key))
@@ -285,7 +289,7 @@ class LinkPublishes:
         self.count_held(batch.size)
         self.unconfirmed.append(batch)
         self.ends, self._parts, self._confirms, self._keys = [], [], [], []
-        self._size = self._body_bytes = self._flags = self._retry_flag = 0
+        self._size = self._body_bytes = self._flags = 0
         leader = self._link.leader
         if leader is not None and self.sent_serial == self.serial - 1 and self._reserve(batch):
             batch.publish = self._encode(content, batch.serial)

@@ -10,6 +10,7 @@ from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import ROUTE_POOL_BYTES, split_route
 from brokers.embedded.engine.core.client import ClientChannel, ClientConnection, Target
+from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.messages.dead_lettering import X_DEATH, mark_republished, rewrite_header
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
@@ -77,7 +78,8 @@ class PublishRouter:
         self._traffic = traffic
         self._generation = 0
         self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
-        self._rejection_pool = queues.memory.add_pool(REJECTION_POOL_BYTES)
+        self._rejection_pool = CachePool(queues.memory.scale_buffer(REJECTION_POOL_BYTES))
+        """It does not shrink like a cache: a full queue can keep memory low while every retry adds a copy."""
         self._connections_with_cache: set[ClientConnection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
         self._aggregators: dict[ClientChannel, ConfirmAggregator] = {}

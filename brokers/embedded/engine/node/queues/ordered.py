@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from sys import getsizeof
 from typing import Final
 
 from brokers.embedded.engine.core.client import ClientChannel, Target
@@ -20,7 +21,7 @@ from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, Backpre
 
 ORDERED_PUBLISHES: Final = "mqconsole.ordered_publishes"
 HELD_MESSAGE_OVERHEAD_BYTES: Final = 512
-REJECTION_POOL_BYTES: Final = 32 << 20
+REJECTION_POOL_BYTES: Final = 16 << 20
 """Size of the records of rejected publishes on all channels. A forgotten one costs one duplicate."""
 MAX_REJECTIONS: Final = 1000
 """The records for one channel. A link has no more unconfirmed publishes."""
@@ -35,11 +36,16 @@ class Attempt:
     content_hash: int
     unanswered_count: int
     stored: list[int]
-    rejected: list[int] = field(default_factory=list)
+    rejected: set[int]
+    """Includes those of earlier attempts, because an exchange may choose another queue each time."""
+    reached: dict[int, set[str]]
+    """By MQTT session queue that has not stored all copies: the recipients that have theirs."""
+    is_rejected: bool = False
 
     @property
     def size(self) -> int:
-        return HELD_MESSAGE_OVERHEAD_BYTES + REFERENCE_BYTES * (len(self.stored) + len(self.rejected))
+        set_bytes = sum(map(getsizeof, (self.rejected, *self.reached.values())))
+        return HELD_MESSAGE_OVERHEAD_BYTES + REFERENCE_BYTES * len(self.stored) + set_bytes
 
 
 class OrderedChannel:
@@ -65,11 +71,16 @@ class OrderedChannel:
 
     def on_answer(self, tag: int, group: int, *, is_rejected: bool) -> None:
         attempt = self.unconfirmed[tag]
-        (attempt.rejected if is_rejected else attempt.stored).append(group)
+        attempt.is_rejected |= is_rejected
+        if is_rejected:
+            attempt.rejected.add(group)
+        else:
+            attempt.stored.append(group)
+            attempt.reached.pop(group, None)
         attempt.unanswered_count -= 1
         if not attempt.unanswered_count:
             del self.unconfirmed[tag]
-            if attempt.rejected and len(self._rejections) < MAX_REJECTIONS:
+            if attempt.is_rejected and len(self._rejections) < MAX_REJECTIONS:
                 self._rejections[attempt.first_tag] = attempt
                 self._resize(self._size + attempt.size)
 
@@ -92,6 +103,7 @@ class OrderedPublishes:
         self._batch = link.publishes.ends
         """Identifies the batch of the unconfirmed messages: each batch has a new list."""
         self._unconfirmed = 0
+        self._is_sending = False
 
     def add(self, tag: int, route: bytes, header: bytes, body: bytes, *, is_retry: bool) -> None:
         self._held.append((is_retry, (tag, route, header, body)))
@@ -104,14 +116,22 @@ class OrderedPublishes:
         return message
 
     def _send(self) -> None:
-        publishes = self._link.publishes
+        if self._is_sending:  # An MQTT session queue can answer at once. Recursion would overflow the stack.
+            return
+        publishes, self._is_sending = self._link.publishes, True
         while self._held:
             is_retry = self._held[0][0]
             if self._unconfirmed and (is_retry or publishes.ends is not self._batch):
                 break
             self._batch = publishes.ends
             self._unconfirmed += 1
-            (publishes.add_retry if is_retry else publishes.add)(self, *self._take())
+            message = self._take()
+            if publishes.copier is None:
+                (publishes.add_retry if is_retry else publishes.add)(self, *message)
+            else:
+                reached = self._channel.unconfirmed[message[0]].reached.setdefault(self._link.group, set())
+                publishes.copier.add(self, *message, reached=reached, is_retry=is_retry)
+        self._is_sending = False
         if not self._unconfirmed:
             self._channel.active.pop(self._link, None)
 
@@ -180,7 +200,7 @@ class OrderedTarget:
         # The client cannot select queues: it can only repeat a message that they already have.
         content_hash = hash((route, header, body))
         earlier = state.take_rejection(content_hash)
-        stored, rejected = (set(earlier.stored), set(earlier.rejected)) if earlier else (set(), set())
+        stored, rejected = (set(earlier.stored), earlier.rejected) if earlier else (set(), set())
         links = [link for link in self.links if link.group not in stored]
         # A refusal closes the connection, so no queue may have received the message before.
         if not all(self.admit(channel, link) for link in links if link.is_congested):
@@ -190,8 +210,8 @@ class OrderedTarget:
             return
         sink, active = self.aggregator_for(channel), state.active
         sink.expect(tag, len(links))
-        first_tag = earlier.first_tag if earlier else tag
-        state.unconfirmed[tag] = Attempt(first_tag, content_hash, len(links), list(stored))
+        first_tag, reached = (earlier.first_tag, earlier.reached) if earlier else (tag, {})
+        state.unconfirmed[tag] = Attempt(first_tag, content_hash, len(links), list(stored), rejected, reached)
         for link in links:
             if link not in active:
                 active[link] = OrderedPublishes(link, sink, state)
