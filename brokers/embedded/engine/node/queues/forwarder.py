@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from brokers.embedded.engine.core.queue.entries import FORWARDED_FLAG
 from brokers.embedded.engine.core.queue.forwarding import (
     REPORT_DELAY_MS,
     BlockedTarget,
@@ -145,7 +146,7 @@ class Forwarder(Generic[Receipt]):
             if keys := unique_keys or self._get_keys(receipt, link):
                 link.publishes.add_unique(sink, tag, route, header, body, keys)
             elif self._needs_stored_overflow(link):
-                link.publishes.add_forwarded(sink, tag, route, header, body)
+                link.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body)
             else:
                 link.publishes.add(sink, tag, route, header, body, is_copy)
 
