@@ -16,17 +16,14 @@ from compile_engine import ENGINE
 
 TIMEOUT_S: Final = 1000
 SIMULATIONS: Final = {
-    "traffic": "tests.sim.system --seed 1 --seconds 3",
-    "gates": "tests.sim.system --workload gates --seed 1 --seconds 6",
-    "groups": "tests.sim.system --workload groups --seed 1 --seconds 6",
+    "swarm": "tests.sim.system --seeds 3",
     "history": "tests.sim.system --workload history --seeds 4 --print-history",
     "mqtt": "tests.sim.system --workload mqtt --scenario crashes --nodes 3 --print-history",
-    "recovery": "tests.sim.system --workload recovery --seeds 5 --print-history",
     "sites": "tests.sim.system --workload sites --seeds 2 --nodes 1 --print-history",
     "archive": "tests.sim.archive --seconds 15",
 }
 """Each run prints either its history or a checksum of all network traffic."""
-CI_SIMULATIONS: Final = ("gates", "groups", "history", "recovery")
+CI_SIMULATIONS: Final = ("swarm", "history")
 REAL_VALUES: Final = re.compile(r"[\d.]+ s of CPU time|/tmp\w+")
 """The parts of a simulation's output that are not simulated: its CPU time and its temporary folders."""
 SUITES: Final = {

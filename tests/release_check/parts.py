@@ -97,15 +97,13 @@ SEEDED_PARTS: Final = (
     *(
         Part(f"seeds-{workload}", f"{SYSTEM} {workload}", SIMULATOR, batch_size=batch_size)
         for workload, batch_size in {
-            "traffic": 1,
-            "gates": 1,
-            "groups": 1,
+            "swarm": 5,
             "history": 10,
             "mqtt": 4,
-            "recovery": 10,
             "sites": 2,
         }.items()
     ),
+    Part("seeds-disk-damage", f"{SYSTEM} swarm --with disk-damage", SIMULATOR, batch_size=5),
     Part(
         "seeds-archive",
         "python -m tests.sim.archive --seed {seed} --seeds {count}",

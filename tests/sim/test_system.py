@@ -13,34 +13,9 @@ pytestmark = pytest.mark.integration
 simulate = partial(run_module, "tests.sim.system")
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
-def test_no_confirmed_message_is_lost_under_faults(seed: int) -> None:
-    simulate("--seed", str(seed), "--seconds", "10")
-
-
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
-def test_pause_rate_limit_and_breaker_hold_under_faults(seed: int) -> None:
-    simulate("--workload", "gates", "--seed", str(seed), "--seconds", "20")
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
-def test_message_groups_stay_in_order_under_faults(seed: int) -> None:
-    simulate("--workload", "groups", "--seed", str(seed), "--seconds", "20")
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize(("workload", "seconds"), [("traffic", "10"), ("gates", "20"), ("groups", "20")])
-def test_guarantees_hold_with_the_usual_thresholds(workload: str, seconds: str, seed: int) -> None:
-    simulate("--workload", workload, "--seed", str(seed), "--seconds", seconds, "--usual-thresholds")
-
-
-@pytest.mark.extended
-def test_same_seed_gives_same_run() -> None:
-    first, second = (simulate("--seed", "3", "--seconds", "1") for _ in range(2))
-    assert first == second
+@pytest.mark.parametrize("options", ["", pytest.param("--usual-thresholds", marks=pytest.mark.extended)])
+def test_combined_features_neither_lose_nor_multiply_messages(options: str) -> None:
+    assert "pairs of features covered" in simulate("--seeds", "3", *options.split())
 
 
 @pytest.mark.parametrize(
@@ -89,25 +64,17 @@ def test_the_mqtt_workload_detects_a_planted_bug(bug: str, scenario: str, violat
     assert any(f"VIOLATED {violated}" in output for output in outputs)
 
 
-@pytest.mark.parametrize(
-    ("scenario", "seed"),
-    [
-        ("policies", 8),
-        ("policies", 13),
-        ("scattered", 9),
-        ("one-intact", 5),
-        ("bad-writes", 26),
-        ("settled", 6),
-        ("destroyed", 22),
-    ],
-)
-def test_recovery_loses_no_confirmed_message(scenario: str, seed: int) -> None:
-    assert f"seed {seed}: {scenario}," in simulate("--workload", "recovery", "--seed", str(seed))
+@pytest.mark.parametrize("scenario", ["scattered", "one-intact", "bad-writes", "settled", "destroyed"])
+def test_disk_damage_loses_no_message_silently(scenario: str) -> None:
+    simulate(
+        "--without", "all", "--with", "disk-damage", "--scenario", scenario, "--nodes", "3", "--seconds", "2"
+    )
 
 
-def test_a_history_does_not_depend_on_the_seeds_before_it() -> None:
+@pytest.mark.parametrize("options", ["--workload history --scenario mixed", "--seconds 1"])
+def test_a_run_does_not_depend_on_the_seeds_before_it(options: str) -> None:
     def run(*seeds: str) -> list[str]:
-        output = simulate("--workload", "history", "--scenario", "mixed", *seeds)
+        output = simulate(*options.split(), *seeds)
         return [line for line in output.splitlines() if line.startswith("seed 24:")]
 
     assert run("--seed", "24") == run("--seed", "23", "--seeds", "2") != []

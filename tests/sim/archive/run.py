@@ -32,8 +32,7 @@ from tests.sim.archive.environment import Executor, FaultyStore, Killed, Source
 from tests.sim.archive.workload import QUEUES, Workload
 from tests.sim.system import threads
 from tests.sim.system.machine import patch_attributes
-from tests.sim.system.traffic import Violation
-from tests.sim.system.world import World
+from tests.sim.system.world import Violation, World
 
 NAME = "archive-local-sim"
 KEYS = Keys("simulation", b"signing key", None)

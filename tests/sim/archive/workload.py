@@ -11,8 +11,7 @@ from itertools import count
 from pathlib import Path
 
 from tests.sim.system.clients import Client
-from tests.sim.system.traffic import Violation
-from tests.sim.system.world import World
+from tests.sim.system.world import Violation, World
 
 Contents = dict[str, tuple[bytes, ...]]
 QUEUES = ("orders", "invoices", "letters")

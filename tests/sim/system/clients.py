@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, Self, cast
 
+from brokers.embedded.engine.core.amqp import methods
 from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.rawclient import (
     START_OK,
     TUNE_OK,
     body_frames,
-    long,
+    frame,
     method,
     publish,
     publish_head,
@@ -21,6 +22,8 @@ from tests.bench.rawclient import (
 )
 
 HEADER, BODY = 2, 3
+
+Arguments = dict[str, int | str | bool]
 
 
 class ConnectionClosed(Exception):
@@ -32,6 +35,8 @@ class Client(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.is_closed = False
+        self.is_reset = False
+        """True if the connection ended without a close method, as it does when the node fails."""
         self.close_reason = ""
         self.on_confirm: Callable[[int, bool, bool], None] = lambda tag, multiple, taken: None
         self.on_message: Callable[[int, bool, bytes], None] = lambda tag, redelivered, body: None
@@ -44,28 +49,32 @@ class Client(asyncio.Protocol):
         self._get_future: asyncio.Future[tuple[int, bool, bytes] | None] | None = None
 
     @classmethod
-    async def connect(cls, port: int) -> Client:
+    async def connect(cls, port: int) -> Self:
         """Connect to the node at ``port`` and open a channel. Raise ``ConnectionClosed`` on failure."""
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(20):
                 _, client = await loop.create_connection(cls, "127.0.0.1", port)
-                client._write(b"AMQP\x00\x00\x09\x01")
-                await client._expect((10, 10))
-                client._write(START_OK)
-                await client._expect((10, 30))
-                client._write(TUNE_OK)
-                client._write(method(10, 40, short("/") + short("") + b"\x00", 0))
-                await client._expect((10, 41))
-                await client.call(20, 10, short(""), (20, 11))
+                await client._open()
         except (OSError, TimeoutError) as error:
             raise ConnectionClosed(str(error)) from error
         return client
+
+    async def _open(self) -> None:
+        self._write(b"AMQP\x00\x00\x09\x01")
+        await self._expect((10, 10))
+        self._write(START_OK)
+        await self._expect((10, 30))
+        self._write(TUNE_OK)
+        self._write(method(10, 40, short("/") + short("") + b"\x00", 0))
+        await self._expect((10, 41))
+        await self.call(20, 10, short(""), (20, 11))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self.is_reset = not self.is_closed
         self._mark_closed(str(exc))
 
     def _mark_closed(self, close_reason: str) -> None:
@@ -78,19 +87,21 @@ class Client(asyncio.Protocol):
                 future.exception()
         self._waiting.clear()
 
-    def close(self) -> None:
+    def close(self, reason: str = "closed") -> None:
         """Close the socket without a close handshake, like a client that crashes."""
         self._transport.close()
-        self._mark_closed("closed")
+        self._mark_closed(reason)
 
-    def _write(self, data: bytes) -> None:
+    def check_open(self) -> None:
         if self.is_closed:
             raise ConnectionClosed(self.close_reason)
+
+    def _write(self, data: bytes) -> None:
+        self.check_open()
         self._transport.write(data)
 
     async def _expect(self, *replies: tuple[int, int]) -> tuple[int, bytes]:
-        if self.is_closed:
-            raise ConnectionClosed(self.close_reason)
+        self.check_open()
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
         self._waiting.append((replies, future))
         async with asyncio.timeout(120):
@@ -101,7 +112,14 @@ class Client(asyncio.Protocol):
         self._write(method(class_id, method_id, arguments))
         return (await self._expect(*replies))[1]
 
-    async def declare(self, queue: str, arguments: dict[str, int | str | bool]) -> int:
+    async def request(self, request: methods.Method) -> None:
+        """Send a method and wait for its reply, which must have the next method ID."""
+        payload = methods.encode(request)
+        class_id, method_id = struct.unpack_from(">HH", payload)
+        self._write(frame(1, 1, payload))
+        await self._expect((class_id, method_id + 1))
+
+    async def declare(self, queue: str, arguments: Arguments) -> int:
         """Declare a durable queue and return its number of ready messages."""
         reply = await self.call(
             50, 10, b"\x00\x00" + short(queue) + b"\x02" + encode_table(arguments), (50, 11)
@@ -112,10 +130,10 @@ class Client(asyncio.Protocol):
         """confirm.select"""
         await self.call(85, 10, b"\x00", (85, 11))
 
-    async def consume(self, queue: str, prefetch: int) -> None:
+    async def consume(self, queue: str, prefetch: int, arguments: Arguments | None = None) -> None:
         """basic.qos and basic.consume."""
         await self.call(60, 10, struct.pack(">IHB", 0, prefetch, 0), (60, 11))
-        await self.call(60, 20, b"\x00\x00" + short(queue) + short("c") + b"\x00" + long(b""), (60, 21))
+        await self.request(methods.BasicConsume(queue, "c", arguments={**(arguments or {})}))
 
     async def cancel(self) -> None:
         """basic.cancel"""
@@ -125,15 +143,18 @@ class Client(asyncio.Protocol):
         """basic.publish to the default exchange, persistent."""
         self._write(publish(queue, struct.pack(">HBB", 0x1800, 2, priority), body))
 
-    def publish_with_headers(self, queue: str, body: bytes, headers: dict[str, int | str | bool]) -> None:
-        """Like ``publish``, with a headers table instead of a priority."""
-        self._write(publish(queue, b"\x30\x00" + encode_table(headers) + b"\x02", body))
-
     def publish_to(
-        self, exchange: str, key: str, body: bytes, headers: dict[str, int | str], priority: int
+        self,
+        exchange: str,
+        key: str,
+        body: bytes,
+        headers: Arguments,
+        priority: int,
+        ttl_ms: int | None = None,
     ) -> None:
         """basic.publish to any exchange, persistent."""
-        properties = b"\x38\x00" + encode_table(headers) + bytes((2, priority))
+        flags, expiration = (b"\x38\x00", b"") if ttl_ms is None else (b"\x39\x00", short(str(ttl_ms)))
+        properties = flags + encode_table(headers) + bytes((2, priority)) + expiration
         self._write(publish_head(exchange, key, properties, len(body)) + body_frames(body))
 
     async def get(self, queue: str) -> tuple[int, bool, bytes] | None:
@@ -194,6 +215,9 @@ class Client(asyncio.Protocol):
             self._mark_closed(f"{code} {arguments[3 : 3 + size].decode()}")
             self._transport.close()
             return
+        self._on_reply(name, arguments)
+
+    def _on_reply(self, name: tuple[int, int], arguments: bytes) -> None:
         for position, (replies, future) in enumerate(self._waiting):
             if name in replies:
                 del self._waiting[position]

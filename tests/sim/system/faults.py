@@ -1,18 +1,26 @@
-"""Fault injection for the traffic workload."""
+"""Fault injection for the swarm workload."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import shutil
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING
 
+from brokers.embedded.engine.core.peer_messages import encode_message
+from brokers.embedded.engine.core.raft.codec import decode
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.core.raft.types import ChangeRefused
+from brokers.embedded.engine.node.cluster.peers import RAFT
 from tests.sim.system.loop import DISK_CAPACITY_BYTES, SYNC_DURATION_S
-from tests.sim.system.traffic import SHARED
+from tests.sim.system.machine import override_methods
 
 if TYPE_CHECKING:
+    from brokers.embedded.engine.node_process import Node
     from tests.sim.system.world import World
 
 STALE_LOG_ERROR = (
@@ -25,52 +33,108 @@ RESOURCE_ALARM_ERROR = "%s alarm: %d bytes used (limit %d), %d bytes of disk fre
 """Logged by a node whose disk is nearly full."""
 LOG_FULL_ERROR = "LogFull"
 """Logged by a node whose disk is full."""
+MAJOR_FAULTS = ("crash", "restart", "stop", "power-cut", "fence", "disk-damage")
+MAJOR_FAULTS += ("cut-off", "fall-behind", "metadata-lag", "lose-disk", "move")
+MINOR_FAULTS = ("slow-disk", "full-disk", "memory-alarm", "slow-network", "set-clock", "transfer-leadership")
+FAULTS = (*MAJOR_FAULTS, *MINOR_FAULTS)
+SINGLE_NODE_FAULTS = (*MAJOR_FAULTS[:6], *MINOR_FAULTS[:4])
+
+
+@dataclass
+class Period:
+    name: str
+    start: float
+    end: float = inf
+
+    def __str__(self) -> str:
+        return f"{self.name} from {self.start:.3f} to {self.end:.3f}"
 
 
 class FaultInjector:
-    """Injects one major and one minor fault at a time. A majority is available most of the time."""
+    """Injects one major and one minor fault at a time. A majority is available most of the time.
 
-    def __init__(self, world: World) -> None:
+    Some faults aim at one of ``queues``. Only the faults that ``features`` names are used.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        queues: Sequence[str],
+        features: Collection[str],
+        history: list[Period],
+        damage_disks: Callable[[str], Awaitable[None]],
+    ) -> None:
         self._world = world
         self._loop = world.loop
         self._network = world.network
         self._names = world.names
         self._rng = world.rng
-        self.counts: Counter[str] = Counter()
+        self._queues = queues
+        self._enabled = {*features} & {*(FAULTS if len(world.names) > 1 else SINGLE_NODE_FAULTS)}
+        self._history = history
+        self._damage_disks = damage_disks
 
     async def inject_until(self, end: float) -> None:
         """Inject faults until the virtual time ``end``."""
-        await asyncio.gather(
-            self._inject_repeatedly(
-                end,
-                *(self._crash, self._stop, self._stop, self._cut_off, self._fall_behind),
-                *(self._power_cut, self._lose_disk, self._move),
-            ),
-            self._inject_repeatedly(
-                end,
-                self._slow_disk,
-                self._slow_network,
-                self._set_clock,
-                self._transfer_leadership,
-                self._full_disk,
-            ),
-        )
+        await asyncio.gather(*(self._inject_repeatedly(end, kind) for kind in (MAJOR_FAULTS, MINOR_FAULTS)))
         self._network.heal()
+        await asyncio.sleep(end - self._loop.now)
 
-    async def _inject_repeatedly(self, end: float, *faults: Callable[[str], Awaitable[None]]) -> None:
-        while self._loop.now < end:
-            await asyncio.sleep(self._rng.choice([0.05, 0.5, 2]))
-            fault = self._rng.choice(faults)
-            self.counts[fault.__name__.strip("_")] += 1
-            await fault(self._rng.choice(self._names))
+    async def _inject_repeatedly(self, end: float, faults: Sequence[str]) -> None:
+        await asyncio.sleep(self._rng.uniform(0.3, 2))
+        while self._loop.now < end and (enabled := [fault for fault in faults if fault in self._enabled]):
+            period, name = Period(self._rng.choice(enabled), self._loop.now), self._rng.choice(self._names)
+            self._history.append(period)
+            await getattr(self, f"_{period.name.replace('-', '_')}")(name)
+            period.end = self._loop.now
+            await asyncio.sleep(self._rng.choice([0.05, 0.5, 1.5]))
 
     async def _crash(self, name: str) -> None:
         world = self._world
         world.kill(name)
-        await asyncio.sleep(self._rng.choice([0.0, 0.5, 5]))
+        await asyncio.sleep(self._rng.choice([0.0, 0.5, 3]))
         world.start(name)
         if self._rng.random() < 0.7:
             await world.until(world.is_ready, f"{name} is back")
+
+    async def _restart(self, name: str) -> None:
+        """Stop one node or all of them gracefully."""
+        world, names = self._world, self._rng.choice([self._names, [name]])
+        await world.until(world.is_ready, "all nodes are ready")
+        await asyncio.gather(*map(world.shut_down, names))
+        for name in names:
+            world.start(name)
+        await asyncio.sleep(0.05)
+
+    async def _disk_damage(self, name: str) -> None:
+        self._enabled -= {"lose-disk", "move"}  # They could remove the only intact copy.
+        await self._damage_disks(name)
+
+    async def _metadata_lag(self, name: str) -> None:
+        """Let a node miss the changes of the metadata, and try to make it the leader of every queue."""
+        world = self._world
+        await world.until(world.is_ready, "all nodes are ready")
+        peers = world.nodes[name].peers
+        handler = peers.handler
+
+        def receive_without_metadata(peer: int, channel: int, frame: bytes, rest: bytes) -> None:
+            if channel == RAFT:
+                kept = [m for m in decode(frame, rest) if getattr(m, "group", None) != METADATA_GROUP]
+                frame, rest = encode_message(kept), b""
+            handler.on_frame(peer, channel, frame, rest)
+
+        async def transfer_queues(node: Node) -> None:
+            for group in filter(node.replication.multi.is_leader, list(node.queues.replicas)):
+                with suppress(ChangeRefused):
+                    node.replication.multi.transfer(group, world.config.node(name).id)
+
+        await world.run_on(name, world.nodes[name].transfer_leaderships(0.2))
+        peers.handler = override_methods(handler, on_frame=receive_without_metadata)
+        for _ in range(4):
+            await asyncio.sleep(self._rng.uniform(0.1, 1.5))
+            for other in [other for other in self._names if other != name]:
+                await world.run_on(other, transfer_queues(world.nodes[other]))
+        peers.handler = handler
 
     async def _stop(self, name: str) -> None:
         """Pause a process, or its whole machine so that messages from peers arrive late.
@@ -79,12 +143,12 @@ class FaultInjector:
         a new leader has delivered in the meantime.
         """
         if self._rng.random() < 0.8:
-            name = self._leader(SHARED) or name
+            name = self._leader(self._rng.choice(self._queues)) or name
         process = self._world.processes[name]
         process.stopped = True
         if self._rng.random() < 0.5:
             self._isolate(name, 2)
-        await asyncio.sleep(self._rng.choice([0.1, 1, 6]))
+        await asyncio.sleep(self._rng.choice([0.1, 1, 2, 6]))
         self._loop.resume(process)
         await asyncio.sleep(0.2)
         self._network.heal()
@@ -104,7 +168,7 @@ class FaultInjector:
 
     async def _cut_off(self, name: str) -> None:
         self._isolate(name, self._rng.randint(1, 2))
-        await asyncio.sleep(self._rng.choice([0.1, 1, 6]))
+        await asyncio.sleep(self._rng.choice([0.1, 1, 2, 6]))
         self._network.heal()
 
     async def _fall_behind(self, name: str) -> None:
@@ -128,6 +192,24 @@ class FaultInjector:
         for name in names:
             world.start(name)
         await world.until(world.is_ready, "nodes are back after a power cut")
+
+    async def _fence(self, name: str) -> None:
+        """Fence one replica of a queue or all of them, as an internal error does. A restart lifts the fence."""
+        world, queue = self._world, self._rng.choice(self._queues)
+        await world.until(world.is_ready, "all nodes are ready")
+        names = self._names if self._rng.random() < 0.8 else [name]
+
+        async def fence(node: Node) -> None:
+            if info := node.service.metadata.state.vhosts["/"].queues.get(queue):
+                node.queues.fence(info.group, RuntimeError("simulated fault"))
+
+        for name in names:
+            await world.run_on(name, fence(world.nodes[name]))
+        await asyncio.sleep(self._rng.uniform(1, 3))
+        for name in names:
+            world.kill(name)
+            world.start(name)
+        await asyncio.sleep(0.05)
 
     async def _lose_disk(self, name: str) -> None:
         """Wipe a node's data or restore an older copy, but only when all other replicas are in sync."""
@@ -171,7 +253,7 @@ class FaultInjector:
         """Remove a queue's replica from a node and add it again."""
         world = self._world
         await world.until(world.is_in_sync, "all replicas are in sync")
-        queue = self._rng.choice(sorted(world.traffic.queues))
+        queue = self._rng.choice(self._queues)
         params = {"vhost": "/", "name": queue, "node": name}
         await world.call("remove_replica", params)
         if self._rng.random() < 0.5:
@@ -192,6 +274,13 @@ class FaultInjector:
         self.fill_disks(names, self._rng.choice([0, 50_000, 500_000, 2_000_000]))
         await asyncio.sleep(self._rng.uniform(0.5, 5))
         self.free_disks()
+
+    async def _memory_alarm(self, name: str) -> None:
+        process = self._world.processes[name]
+        self._world.errors.expected.add(RESOURCE_ALARM_ERROR)
+        process.resident_bytes += 1 << 40
+        await asyncio.sleep(self._rng.uniform(1, 4))
+        process.resident_bytes -= 1 << 40
 
     def fill_disks(self, names: list[str], free: int) -> None:
         """Leave only ``free`` bytes on the disks of the given nodes."""

@@ -49,6 +49,7 @@ class Process:
         """How many more syncs complete before the disk stalls. None means no limit."""
         self.free_bytes = DISK_CAPACITY_BYTES
         """Free disk space."""
+        self.resident_bytes = 50 << 20
 
 
 owner: ContextVar[Process | None] = ContextVar("owner", default=None)
@@ -171,9 +172,12 @@ class Loop:
         return self._network.listen(protocol_factory, port)
 
     async def create_connection(
-        self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any
+        self, protocol_factory: Any, host: Any = None, port: Any = None, sock: Any = None, **_: Any
     ) -> Any:
-        return await self._network.connect(protocol_factory, port)
+        return sock.attach(protocol_factory) if sock else await self._network.connect(protocol_factory, port)
+
+    async def connect_accepted_socket(self, protocol_factory: Any, sock: Any) -> Any:
+        return sock.attach(protocol_factory)
 
     def get_debug(self) -> bool:
         return False

@@ -183,7 +183,8 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         },
         "node.cluster.peers": {"MAX_CHANNEL_BACKLOG_BYTES": 256 << 10},
         "node.alarms": {
-            "resident_bytes": lambda: 50 << 20,
+            "resident_bytes": lambda: current_process().resident_bytes,
+            "gc": SimpleNamespace(collect=lambda: 0),  # It would run the finalizers of killed processes.
             "THROTTLE_ABOVE_BYTES": 512 << 10,
             "RESUME_BELOW_BYTES": 256 << 10,
         },

@@ -84,7 +84,6 @@ def queues_are_never_snapshotted() -> None:
 
 @bug
 def new_leader_forgets_the_gate() -> None:
-    """Needs ``--workload gates``."""
     from brokers.embedded.engine.core.queue.gate import Gate
 
     original = Gate.__init__
@@ -93,7 +92,6 @@ def new_leader_forgets_the_gate() -> None:
 
 @bug
 def new_leader_releases_the_groups_of_unacked_messages() -> None:
-    """Needs ``--workload groups``."""
     from brokers.embedded.engine.core.queue.groups import GroupScheduler
 
     patch_attributes(GroupScheduler, {"on_claimed": GroupScheduler.on_removed})
@@ -101,7 +99,6 @@ def new_leader_releases_the_groups_of_unacked_messages() -> None:
 
 @bug
 def leader_uses_outdated_settings() -> None:
-    """Needs ``--workload recovery``."""
     from brokers.embedded.engine.node.queues.manager import Queues
 
     patch_attributes(Queues, {"has_outdated_settings": lambda queues, group: False})

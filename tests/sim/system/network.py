@@ -66,6 +66,11 @@ class Endpoint(asyncio.Transport):
         self._arrival = 0.0
         self.stalled: list[bytes | BaseException | None] = []
 
+    def attach(self, factory: Callable[[], asyncio.Protocol]) -> tuple[Endpoint, asyncio.Protocol]:
+        self.protocol = factory()
+        self.protocol.connection_made(self)
+        return self, self.protocol
+
     # Sending. An item is data (bytes), end of stream (None) or a connection reset (an exception).
 
     def write(self, data: Any) -> None:
@@ -247,6 +252,17 @@ class Network:
             if endpoint.process is process:
                 endpoint.on_process_killed()
 
+    def create_pair(self, listener: Listener | None = None) -> tuple[Endpoint, Endpoint]:
+        """Return the client's and the server's side of a new connection. Without ``listener``, a socket pair."""
+        listener = listener or Listener(self, 0, asyncio.Protocol)
+        self._port += 1
+        client_address, server_address = ("127.0.0.1", self._port), ("127.0.0.1", listener.port)
+        client = Endpoint(self, owner.get(), copy_context(), (client_address, server_address))
+        server = Endpoint(self, listener.process, listener.context.copy(), (server_address, client_address))
+        client.other, server.other = server, client
+        self.endpoints |= {client, server}
+        return client, server
+
     async def connect(self, factory: Callable[[], asyncio.Protocol], port: int) -> Any:
         """Connect to ``port``. Raise ``ConnectionRefusedError`` or ``TimeoutError`` on failure."""
         await asyncio.sleep(2 * self.latency())
@@ -258,18 +274,6 @@ class Network:
             raise TimeoutError(f"connection to port {port} timed out")
         if listener is None:
             raise ConnectionRefusedError(f"connection to port {port} refused")
-        self._port += 1
-        client_address, server_address = ("127.0.0.1", self._port), ("127.0.0.1", port)
-        client = Endpoint(self, owner.get(), copy_context(), (client_address, server_address))
-        server = Endpoint(self, listener.process, listener.context.copy(), (server_address, client_address))
-        client.other, server.other = server, client
-        self.endpoints |= {client, server}
-        client.protocol = factory()
-
-        def accept() -> None:
-            server.protocol = listener.factory()
-            server.protocol.connection_made(server)
-
-        self.loop.call_soon(accept, context=server.context)
-        client.protocol.connection_made(client)
-        return client, client.protocol
+        client, server = self.create_pair(listener)
+        self.loop.call_soon(server.attach, listener.factory, context=server.context)
+        return client.attach(factory)

@@ -1,4 +1,4 @@
-"""A simulated cluster: clients publish and consume under faults, and no confirmed message may be lost."""
+"""A simulated cluster of complete nodes, which all workloads use."""
 
 from __future__ import annotations
 
@@ -12,21 +12,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.config import ClusterConfig
-from tests.sim.system.faults import FaultInjector
 from tests.sim.system.loop import Loop, Process, T, owner
-from tests.sim.system.machine import override_methods
 from tests.sim.system.network import Network
-from tests.sim.system.traffic import Traffic, Violation
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.core.raft.records import Snapshot
+    from brokers.embedded.engine.core.metadata.topology import QueueInfo
     from brokers.embedded.engine.management.api import NodeApi
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
     from brokers.embedded.engine.node_process import Node
 
 PORT = 10_000
-MAX_IDLE_LOG_BYTES = 4 << 20
-"""Log size that a node may keep when all queues are empty, mostly because of retention."""
+MAX_IDLE_LOG_BYTES = 1 << 20
+"""Log size that a node may keep when all queues are empty and retain no history."""
 WAIT_TIMEOUT_S = 180.0
 """Virtual seconds within which a cluster without faults must settle."""
 
@@ -35,11 +32,8 @@ def _have_same_applied_index(replicas: Iterable[QueueReplica]) -> bool:
     return len({replica.state.applied for replica in replicas}) == 1
 
 
-MAX_BACKLOG_ON_FULL_DISKS = 1000
-"""The acks of more messages can use up the simulation's small preallocated segment before any segment is free.
-
-Consuming then waits for disk space (guarantee 5 in docs/guarantees.md), and must still lose nothing.
-"""
+class Violation(AssertionError):
+    """A guarantee was violated."""
 
 
 class ErrorCollector(logging.Handler):
@@ -60,7 +54,7 @@ class ErrorCollector(logging.Handler):
 
 
 class World:
-    """A simulated cluster. ``run_traffic`` runs the traffic workload, with faults for ``seconds``."""
+    """A simulated cluster. ``seconds`` is the time with faults, for the workloads that have no scenarios."""
 
     def __init__(
         self,
@@ -85,30 +79,12 @@ class World:
         self.nodes: dict[str, Node] = {}
         self.apis: dict[str, NodeApi] = {}
         self.errors = ErrorCollector()
-        self.installed = 0
-        """Number of snapshots that nodes have installed from their leaders."""
-        self.traffic = Traffic(self, 200 if rng.random() < 0.1 else 3)
-        self.fault_injector = FaultInjector(self)
+        self.notes: list[str] = []
+        rng.random()  # Without this draw, every regression seed would give another run.
 
-    async def run_traffic(self) -> None:
-        """Run the workload and all checks. Raise ``Violation`` if a guarantee is violated."""
-        logging.getLogger("brokers").addHandler(self.errors)
-        for name in self.names:
-            self.start(name)
-        await self.until(self.is_ready, "all nodes are ready")
-        await self.traffic.start()
-        await self.fault_injector.inject_until(self.loop.now + self.seconds)
-        await self.until(self.is_ready, "all nodes are back")
-        await self.traffic.stop()
-        if self.rng.random() < 0.3:  # consuming must work without free disk space
-            self.fault_injector.fill_disks(self.names, 0)
-            if self.traffic.count_backlog() > MAX_BACKLOG_ON_FULL_DISKS:
-                self.loop.call_later(self.wait_timeout_s / 2, self.fault_injector.free_disks)
-        await self.traffic.drain()
-        self.fault_injector.free_disks()
-        await self.compare_replicas()
-        if self.errors.messages:
-            raise Violation("nodes logged errors:\n" + "\n".join(self.errors.messages[:5]))
+    def note(self, event: str) -> None:
+        """Record an event for the printed history."""
+        self.notes.append(f"{self.loop.now:8.3f} {event}")
 
     def deadline(self) -> float:
         """Return the deadline for an operation that starts now."""
@@ -149,13 +125,6 @@ class World:
         api = self.apis[name] = node.api
         self.loop.create_task(api.run())
         self.loop.create_task(node.start())
-        installed = node.applier.on_installed
-
-        def on_installed(snapshot: Snapshot) -> None:
-            self.installed += 1
-            installed(snapshot)
-
-        node.applier = override_methods(node.applier, on_installed=on_installed)
         node.scheduler.failed.add_done_callback(lambda failed: self._failed(name, failed.result()))
 
     def _failed(self, name: str, error: Exception) -> None:
@@ -183,9 +152,12 @@ class World:
 
     async def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` in the process of a node."""
+        return await self.spawn_on(name, work)
+
+    def spawn_on(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         context = copy_context()
         context.run(owner.set, self.processes[name])
-        return await asyncio.create_task(work, context=context)
+        return asyncio.create_task(work, context=context)
 
     def is_ready(self) -> bool:
         return all(
@@ -197,11 +169,14 @@ class World:
         """Return whether every replica is a voter and has the complete log."""
         return not self._describe_lag()
 
+    def _list_replicated_queues(self) -> list[QueueInfo]:
+        return [info for info in self.nodes["node1"].service.metadata.state.queues() if info.replicas]
+
     def _describe_lag(self) -> str:
         """Return why the replicas are not in sync, or an empty string if they are."""
         if not self.is_ready():
             return "not all nodes are ready"
-        groups = {0, *(info.group for info in self.nodes["node1"].service.metadata.state.queues())}
+        groups = {0, *(info.group for info in self._list_replicated_queues())}
         multis = [self.nodes[name].replication.multi for name in self.names]
         for name, multi in zip(self.names, multis, strict=True):
             if multi.damaged_count:
@@ -247,7 +222,7 @@ class World:
         await self.until(
             self._are_logs_compacted, f"nodes keep no more than {MAX_IDLE_LOG_BYTES} bytes of logs"
         )
-        for info in self.nodes["node1"].service.metadata.state.queues():
+        for info in self._list_replicated_queues():
             replicas = {name: self.nodes[name].queues.replicas[info.group] for name in self.names}
             # Followers learn the latest commit index with the next heartbeat.
             await self.until(

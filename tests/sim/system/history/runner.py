@@ -19,7 +19,7 @@ from tests.sim.system.history.records import Connection, Delivery, History, Outc
 from tests.sim.system.history.workload import FLOODED, LEDGER, PROBE, RecoveryError, Role, Workload
 from tests.sim.system.loop import Loop
 from tests.sim.system.network import Network
-from tests.sim.system.traffic import Violation as WorldViolation
+from tests.sim.system.world import Violation as WorldViolation
 from tests.sim.system.world import World
 
 FIVE_NODE_SHARE = 0.2

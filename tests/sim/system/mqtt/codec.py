@@ -35,6 +35,7 @@ class Will(NamedTuple):
     payload: bytes
     qos: int
     delay_s: int
+    is_retained: bool = False
 
 
 def _with_length(data: bytes) -> bytes:
@@ -77,7 +78,7 @@ class Codec(NamedTuple):
     ) -> bytes:
         flags, payload = 2 * is_clean, _string(client_id.encode())
         if will is not None:
-            flags += 4 + 8 * will.qos
+            flags += 4 + 8 * will.qos + 32 * will.is_retained
             payload += self._properties(struct.pack(">BI", 24, will.delay_s))
             payload += _string(will.topic.encode()) + _string(will.payload)
         properties = self._properties(struct.pack(">BIBH", 17, expiry_s, 33, receive_maximum))

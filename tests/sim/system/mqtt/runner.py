@@ -18,7 +18,7 @@ from tests.sim.system.loop import Loop
 from tests.sim.system.mqtt.checker import Checker, Property, Violation
 from tests.sim.system.mqtt.workload import MQTT_PORT, MqttWorkload
 from tests.sim.system.network import Network
-from tests.sim.system.traffic import Violation as WorldViolation
+from tests.sim.system.world import Violation as WorldViolation
 from tests.sim.system.world import World
 
 SCENARIOS = {

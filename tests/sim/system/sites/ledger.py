@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
 
-from tests.sim.system.traffic import Violation
+from tests.sim.system.world import Violation
 
 ID_BYTES = 4
 MOVED_QUEUE = "out"

@@ -17,8 +17,7 @@ from tests.sim.system.network import Network
 from tests.sim.system.sites.ledger import Property, SiteViolation, require
 from tests.sim.system.sites.pair import Pair
 from tests.sim.system.sites.scenarios import NEEDS_THREE_NODES, SCENARIOS
-from tests.sim.system.traffic import Violation
-from tests.sim.system.world import ErrorCollector
+from tests.sim.system.world import ErrorCollector, Violation
 
 THREE_NODE_SHARE = 0.35
 """A site with three nodes costs about four times as much CPU time."""

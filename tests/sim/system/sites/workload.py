@@ -9,10 +9,9 @@ from contextlib import suppress
 from functools import partial
 
 from brokers.embedded.engine.control import api
-from tests.sim.system.clients import Client, ConnectionClosed
+from tests.sim.system.clients import Arguments, Client, ConnectionClosed
 from tests.sim.system.sites.ledger import ID_BYTES, MOVED_QUEUE, Delivery, Ledger, Message, message_id
 from tests.sim.system.sites.site import SiteWorld
-from tests.sim.system.traffic import Arguments
 
 DEAD_LETTERS: Arguments = {
     "x-dead-letter-exchange": "",

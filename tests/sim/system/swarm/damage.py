@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.storage import format as fmt
-from tests.sim.system.recovery.model import Model
+from tests.sim.system.swarm.checker import Checker
 from tests.sim.system.world import World
 
 
 class Scenario(StrEnum):
     """The damage of a run. See docs/testing.md."""
 
-    POLICIES = "policies"
     SCATTERED = "scattered"
     ONE_INTACT = "one-intact"
     BAD_WRITES = "bad-writes"
@@ -73,33 +75,69 @@ def _overwrite(path: Path, offset: int, data: bytes) -> None:
 class DiskDamage:
     """Damages the logs of running or stopped nodes, and records what has no intact copy."""
 
-    def __init__(self, world: World, model: Model, scenario: Scenario, note: Callable[[str], None]) -> None:
+    def __init__(self, world: World, checker: Checker, scenario: str | None) -> None:
         self._world = world
         self._rng = world.rng
-        self._model = model
-        self._scenario = scenario
-        self._note = note
+        self._checker = checker
+        # A single node has no second replica.
+        drawn = world.rng.choice([*Scenario] if len(world.names) > 1 else [*Scenario][-2:])
+        self._scenario = Scenario(scenario or drawn)
+        self._note = world.note
         self._salt = world.rng.random()
         self._minority = world.rng.sample(world.names, len(world.names) // 2)
         self._replicated: dict[int, int] = {}
-        """The last index that every replica had when ``prepare`` was called, by group."""
-        self._queues: dict[int, str] = {}
+        """The last index that every replica had before the damage, by group."""
+        self._queues: dict[int, QueueInfo] = {}
         self._damaged_batches: set[tuple[Path, int]] = set()
-        self.destroyed_messages: set[int] = set()
-        self.destroyed_queues: set[str] = set()
-        """The queues that have lost every copy of a record."""
-        self.is_metadata_destroyed = False
+        self._destroyed_groups: set[int] = set()
+        """The Raft groups that have lost every copy of a record."""
 
-    def prepare(self) -> None:
-        """Note which entries every replica has. Call this while all replicas are in sync."""
-        node = self._world.nodes[self._world.names[0]]
-        self._queues = {info.group: info.name for info in node.service.metadata.state.queues()}
+    async def strike(self, name: str) -> None:
+        """Damage the disks while all, one or none of the nodes are stopped."""
+        world, rng = self._world, self._rng
+        if self._destroyed_groups:
+            return
+        await world.until(world.is_in_sync, "all replicas are in sync")
+        node = world.nodes[name]
+        self._queues = {info.group: info for info in node.service.metadata.state.queues() if info.replicas}
         multi = node.replication.multi
         self._replicated = {group: multi.status(group).last for group in (METADATA_GROUP, *self._queues)}
+        stopped = rng.choice([world.names, world.names, [name], []])
+        for other in stopped:
+            rng.choice([world.kill, world.cut_power])(other)
+        self._inject()
+        for other in stopped:
+            world.start(other)
+        await asyncio.sleep(0.05)
+        await world.until(world.is_ready, "all nodes are back")
+        for other in world.names if rng.random() < 0.5 else ():
+            await world.call("start_disk_scan", {}, [other])
 
-    def inject(self) -> None:
-        """Damage the disks as the scenario requires."""
+    def is_metadata_loss_reported(self) -> bool:
+        reports = (node.repairs.data_loss for node in self._world.nodes.values())
+        return METADATA_GROUP in self._destroyed_groups and any(
+            str(METADATA_GROUP) in loss for loss in reports
+        )
+
+    async def salvage(self) -> None:
+        """Act as the operator. A queue that still has a copy of every record must recover without one."""
+        world = self._world
+        await asyncio.sleep(0.3)
+        for info in [info for group, info in self._queues.items() if group in self._destroyed_groups]:
+            # The fences of other nodes are known only from their periodic reports, so all nodes must agree.
+            reports: list[Any] = [await world.call("damage_report", {}, [name]) for name in world.names]
+            if all(
+                any(row["name"] == info.name and row["is_fenced"] for row in r["queues"]) for r in reports
+            ):
+                kind = "delayed" if info.type == DELAY_QUEUE else "queue"
+                result: Any = await world.call("salvage_queue", {"name": info.name, "kind": kind})
+                self._note(f"salvaged {info.name}: {result}")
+                # Without the start of a lost entry, the node can report only a lower bound.
+                self._checker.on_salvaged(info.name, result["lost_messages"] if result["is_exact"] else None)
+
+    def _inject(self) -> None:
         records = {name: self._read_log(name) for name in self._world.names}
+        self._note(f"damage: {self._scenario}")
         everything = [record for log in records.values() for record in log]
         match self._scenario:
             case Scenario.SCATTERED | Scenario.ONE_INTACT:
@@ -111,7 +149,9 @@ class DiskDamage:
             case Scenario.SETTLED:
                 self._flip_every_copy(everything, self._is_settled)
             case Scenario.DESTROYED:
-                self._destroy(everything)
+                # The model does not describe a loss in MQTT's queues.
+                spared = {group for group, info in self._queues.items() if info.name.startswith("mqtt-")}
+                self._destroy([r for r in everything if r.header.group not in spared], not spared)
         for name, log in records.items():
             if self._rng.random() < 0.4:
                 self._flip_redundant_data(name, log)
@@ -136,7 +176,7 @@ class DiskDamage:
 
     def _flip_some(self, records: list[Record]) -> None:
         snapshots = {record.header.group: record for record in records if record.header.type == fmt.SNAPSHOT}
-        messages = [record for record in records if self._model.find_messages(record.payload)]
+        messages = [record for record in records if self._checker.find_messages(record.payload)]
         metadata = [record for record in records if record.header.group == METADATA_GROUP]
         for _ in range(self._rng.randint(1, 4)):
             if candidates := self._rng.choice([records, messages, messages, metadata, [*snapshots.values()]]):
@@ -156,19 +196,19 @@ class DiskDamage:
             self._flip_record(self._rng.choice(records))
 
     def _is_settled(self, record: Record) -> bool:
-        messages = self._model.find_messages(record.payload)
-        return bool(messages) and all(message.is_settled for message in messages)
+        messages = self._checker.find_messages(record.payload)
+        queue = self._queues.get(record.header.group)
+        return bool(queue and messages and all(self._checker.is_settled(m, queue.name) for m in messages))
 
     # Damage that leaves no copy
 
-    def _destroy(self, records: list[Record]) -> None:
+    def _destroy(self, records: list[Record], may_lose_write: bool) -> None:
         snapshots = {record.header.group: record for record in records if record.header.type == fmt.SNAPSHOT}
         roll = self._rng.random() if len(self._world.names) == 1 else 1.0
-        if roll < 0.2:
+        if roll < 0.2 and may_lose_write:
             destroyed = self._lose_write(records, is_misdirected=roll < 0.1)
             # The node cannot know whether the unreadable bytes held metadata.
-            self.is_metadata_destroyed = True
-            self.destroyed_queues.update(self._queues.values())
+            self._destroyed_groups.update([METADATA_GROUP, *self._queues])
         elif roll < 0.35 and snapshots:
             destroyed = [self._rng.choice([*snapshots.values()])]
             self._flip_record(destroyed[0])
@@ -176,15 +216,14 @@ class DiskDamage:
             destroyed = self._flip_every_copy(records, lambda record: True)
         else:
             destroyed = self._flip_every_copy(
-                records, lambda record: any(not m.is_acked for m in self._model.find_messages(record.payload))
+                records, lambda record: b"<message" in record.payload and not self._is_settled(record)
             )
         for record in destroyed:
-            self.destroyed_messages.update(
-                message.id for message in self._model.find_messages(record.payload)
-            )
-            if record.header.group in self._queues:
-                self.destroyed_queues.add(self._queues[record.header.group])
-            self.is_metadata_destroyed |= record.header.group == METADATA_GROUP
+            self._destroyed_groups.add(record.header.group)
+            if info := self._queues.get(record.header.group):
+                self._checker.histories[info.name].destroyed.update(
+                    self._checker.find_messages(record.payload)
+                )
 
     def _flip_every_copy(self, records: list[Record], is_eligible: Callable[[Record], bool]) -> list[Record]:
         """Damage one or two eligible entries on every node, and return the damaged records."""

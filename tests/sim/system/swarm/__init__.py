@@ -1,0 +1,1 @@
+"""The swarm workload: each seed combines a random subset of all features and faults. See docs/testing.md."""

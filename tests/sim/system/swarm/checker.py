@@ -1,0 +1,357 @@
+"""The observations of a swarm run, and the properties that they must satisfy. All times are virtual seconds."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from math import inf
+from typing import Literal, NamedTuple
+
+from tests.sim.system.clients import Arguments
+from tests.sim.system.faults import Period
+from tests.sim.system.swarm.topology import BREAKER_BACKOFF_MS, BREAKER_WINDOW, Exchange, Queue
+
+CLOCK_ERROR_S = 0.05
+"""How much the nodes' clocks may disagree about the age of a message."""
+RECOVERY_S = 3.0
+"""For this long after its end, a fault can still cause an election or break a connection."""
+MAX_HEADER_BYTES = 1000
+MESSAGE_ID = re.compile(rb"<message (\d+)>")
+
+Finding = tuple[str, str]
+"""A property and the description of its violation."""
+
+
+@dataclass(eq=False)
+class Message:
+    id: int
+    route: Exchange
+    paths: dict[Queue, list[Exchange]]
+    body: bytes
+    sent: float
+    channel: int | None
+    """The connection that published it, or None for a will."""
+    confirmed: float = inf
+    """For a will, when its connection ended."""
+    priority: int = 0
+    group: int | None = None
+    delay_ms: int = 0
+    ttl_ms: float = inf
+    twin: Message | None = None
+    """The other message with the same deduplication key."""
+    is_rolled_back: bool = False
+
+    def count_hops(self, queue: Queue) -> int:
+        """Return how often the broker forwards the message on its way to ``queue``."""
+        path = self.paths[queue]
+        return len(path) - 1 + any(exchange.is_delayed and self.delay_ms for exchange in path)
+
+    def __str__(self) -> str:
+        return (
+            f"#{self.id} (to '{self.route.name}', sent at {self.sent:.3f}, confirmed at {self.confirmed:.3f})"
+        )
+
+
+@dataclass
+class Delivery:
+    message: Message
+    time: float
+    channel: int
+    is_redelivered: bool
+    reply: Literal["", "ack", "reject", "requeue"] = ""
+    replied: float = inf
+    is_node_lost: bool = False
+    """True if the consumer's node failed, which must not count toward a delivery limit."""
+
+    def __repr__(self) -> str:
+        text = f"#{self.message.id} at {self.time:.3f} to c{self.channel}{' again' * self.is_redelivered}"
+        return f"{text}, {self.reply or 'no reply'} at {self.replied:.3f}"
+
+
+class Sample(NamedTuple):
+    """The committed state of a queue at some time. It bounds how long messages stayed, and how many there were."""
+
+    time: float
+    floor: int
+    next_position: int
+    messages: int
+    has_tripped: bool
+
+
+@dataclass
+class QueueHistory:
+    deliveries: list[Delivery] = field(default_factory=list)
+    by_message: defaultdict[Message, list[Delivery]] = field(default_factory=lambda: defaultdict(list))
+    samples: list[Sample] = field(default_factory=lambda: [Sample(0, 0, 0, 0, False)])
+    policies: list[tuple[Period, Arguments]] = field(default_factory=list)
+    """A policy may be in effect until the call that replaces it has returned."""
+    pauses: list[Period] = field(default_factory=list)
+    abrupt_closes: int = 0
+    """The number of consumers that may have failed a delivery which they never read."""
+    destroyed: set[Message] = field(default_factory=set)
+    """The messages in records without an intact copy."""
+    is_salvaged: bool = False
+
+
+class Checker:
+    def __init__(self) -> None:
+        self.messages: list[Message] = []
+        self.histories: defaultdict[str, QueueHistory] = defaultdict(QueueHistory)
+        """By the name of the queue or the delayed exchange."""
+        self.failing_until = inf
+        """Until then, the consumers of a queue with a circuit breaker reject every message."""
+        self.faults: list[Period] = []
+        self._reported_losses: defaultdict[str, float] = defaultdict(float)
+
+    def check(self, queues: list[Queue]) -> Iterator[Finding]:
+        yield from self.find_losses()
+        for queue in queues:
+            for message, deliveries in self.histories[queue.name].by_message.items():
+                yield from self._check_copies(message, queue, deliveries)
+            lost = [m for m in self.histories[queue.name].destroyed if m.confirmed < inf]
+            lost = [
+                m for m in lost if not (m.count_hops(queue) or queue.forwards or self.may_have_left(m, queue))
+            ]
+            if len(lost) > self._reported_losses[queue.name]:
+                yield "lost", f"{queue.name} has not reported the loss of {len(lost)} messages"
+            yield from self._check_order(queue)
+            yield from self._check_gate(queue)
+
+    def find_messages(self, data: bytes) -> list[Message]:
+        """Return the messages whose bodies start in ``data``."""
+        numbers = map(int, MESSAGE_ID.findall(data))
+        return [self.messages[number] for number in numbers if number < len(self.messages)]
+
+    def is_settled(self, message: Message, name: str) -> bool:
+        """Return whether the only copy of a message has left a queue."""
+        queue = next((queue for queue in message.paths if queue.name == name), None)
+        return bool(queue and not message.count_hops(queue) and self._find_exit_time(message, queue) < inf)
+
+    def on_salvaged(self, name: str, lost_count: int | None) -> None:
+        """Record a salvage, and the number of messages that it has reported as lost, if that is known."""
+        history = self.histories[name]
+        history.is_salvaged = True
+        self.faults.append(Period("salvage", history.samples[-1].time, history.samples[-1].time))
+        self._reported_losses[name] += inf if lost_count is None else lost_count
+
+    def _is_destroyed(self, message: Message, name: str) -> bool:
+        return self.histories[name].is_salvaged and message in self.histories[name].destroyed
+
+    def _get_deliveries(self, message: Message, queue: Queue) -> list[Delivery]:
+        return self.histories[queue.name].by_message.get(message, [])
+
+    def _count_faults(self, start: float, end: float) -> int:
+        return sum(fault.start <= end and start <= fault.end + RECOVERY_S for fault in self.faults)
+
+    # What the configuration allows
+
+    def _find_exit_time(self, message: Message, queue: Queue) -> float:
+        """Return a time by which the message had left ``queue``, if it ever was there."""
+        time = inf if message.channel is None else message.confirmed
+        for exchange, following in pairwise([*message.paths[queue], None]):
+            source = self._find_source(message, following) if following else queue
+            if source.arguments.get("x-overflow") == "reject-publish-dlx" and following:
+                return inf  # The source forwards a rejected message without storing it.
+            for name in [exchange.name] * exchange.is_delayed + [source.name]:
+                # A salvage gives the messages new positions.
+                samples = [] if self.histories[name].is_salvaged else self.histories[name].samples
+                later = samples[bisect_left(samples, (time,)) :]
+                time = next((item.time for item in later if item.floor >= later[0].next_position), inf)
+        return time
+
+    def _find_source(self, message: Message, exchange: Exchange) -> Queue:
+        return next(queue for queue in message.paths if exchange in (queue.dead_letters, queue.forwards))
+
+    def _list_limits(self, queue: Queue, key: str, start: float, end: float) -> list[tuple[float, float]]:
+        """Return each limit that may have applied from ``start`` to ``end``, with the time until which it did."""
+        is_quorum = queue.arguments.get("x-queue-type") == "quorum"
+        default = 20 if is_quorum and key == "delivery-limit" else -1
+        limits = [(float(queue.arguments.get(f"x-{key}", default)), end)] + [
+            (float(policy.get(key, -1)), min(end, period.end))
+            for period, policy in self.histories[queue.name].policies
+            if period.start <= end and start <= period.end
+        ]
+        return [(limit, until) for limit, until in limits if limit >= 0]
+
+    def _may_overflow(self, message: Message, queue: Queue, *, is_rejected: bool) -> bool:
+        """Return whether ``queue`` may have been full, and so have rejected the message or dropped it."""
+        if is_rejected != ("x-overflow" in queue.arguments):
+            return False
+        samples, end = self.histories[queue.name].samples, self._find_exit_time(message, queue)
+        for key in ("max-length", "max-length-bytes"):
+            for limit, until in self._list_limits(queue, key, message.sent, end):
+                length = is_rejected + max(
+                    (
+                        before.messages + after.next_position - before.next_position
+                        for before, after in pairwise(samples)
+                        if before.time <= until and message.sent <= after.time
+                    ),
+                    default=0,
+                )
+                sizes = (len(m.body) for m in self.messages if queue in m.paths and m.sent <= until)
+                if length * (1 if key == "max-length" else max(sizes) + MAX_HEADER_BYTES) > limit:
+                    return True
+        return False
+
+    def _may_remove(self, message: Message, queue: Queue, by: float = inf) -> bool:
+        """Return whether ``queue`` had a reason to drop or dead-letter the stored message."""
+        deliveries = self._get_deliveries(message, queue)
+        rejections = sum(item.reply == "reject" and item.replied <= by for item in deliveries)
+        if rejections > int(queue.arguments.get("x-retry-attempts", 0)):
+            return True
+        end = min(by, self._find_exit_time(message, queue))
+        failures = self.histories[queue.name].abrupt_closes + sum(
+            item.time <= by and (item.reply == "requeue" or not item.is_node_lost) for item in deliveries
+        )
+        ttls = self._list_limits(queue, "message-ttl", message.sent, end)
+        if message.ttl_ms < inf and not any(item.name.startswith("dead-") for item in message.paths[queue]):
+            ttls.append((message.ttl_ms, end))
+        last = self.histories[queue.name].samples[-1].time if by == inf else by
+        return (
+            any(
+                limit < failures for limit, _ in self._list_limits(queue, "delivery-limit", message.sent, end)
+            )
+            or any(ttl <= (min(until, last) - message.sent + CLOCK_ERROR_S) * 1000 for ttl, until in ttls)
+            or self._may_overflow(message, queue, is_rejected=False)
+        ) and not queue.is_stream
+
+    def may_have_left(self, message: Message, queue: Queue, by: float = inf) -> bool:
+        return (
+            any(item.reply == "ack" and item.replied <= by for item in self._get_deliveries(message, queue))
+            or (message.twin is not None and "x-message-deduplication" in queue.arguments)
+            or self._may_remove(message, queue, by)
+        )
+
+    # Property 1: no confirmed message is lost
+
+    def find_losses(self) -> Iterator[Finding]:
+        for message in self.messages:
+            if message.confirmed < inf and (
+                queue := self._find_loss_behind(message, message.route, may_reject=message.channel is None)
+            ):
+                yield "lost", f"{message} is missing in {queue.name}: {self._get_deliveries(message, queue)}"
+
+    def _find_loss_behind(self, message: Message, exchange: Exchange, *, may_reject: bool) -> Queue | None:
+        """Return a queue that has lost the message after ``exchange`` routed it."""
+        for queue in () if self._is_destroyed(message, exchange.name) else exchange.targets:
+            is_deduplicated = message.twin is not None and "x-message-deduplication" in queue.arguments
+            losses = [
+                self._find_loss(item, queue)
+                for item in (message, message.twin)[: 1 + is_deduplicated]
+                if item
+            ]
+            if all(losses) and not (may_reject and self._may_overflow(message, queue, is_rejected=True)):
+                return losses[0]
+        return None
+
+    def _find_loss(self, message: Message, queue: Queue) -> Queue | None:
+        """Return None if the message is accounted for in ``queue`` and behind it, or else where it is missing."""
+        if any(item.reply == "ack" for item in self._get_deliveries(message, queue)):
+            return None
+        if self._is_destroyed(message, queue.name):
+            return None
+        loss = self._find_loss_behind(message, queue.forwards, may_reject=False) if queue.forwards else queue
+        if loss is None or not self._may_remove(message, queue):
+            return loss
+        may_reject = "x-dead-letter-strategy" not in queue.arguments
+        return queue.dead_letters and self._find_loss_behind(
+            message, queue.dead_letters, may_reject=may_reject
+        )
+
+    # Property 2: only faults cause copies
+
+    def _check_copies(self, message: Message, queue: Queue, deliveries: list[Delivery]) -> Iterator[Finding]:
+        subject = f"{message} in {queue.name}"
+        if queue not in message.paths or message.is_rolled_back:
+            yield "copies", f"{subject} was rolled back or not routed there"
+            return
+        for exchange in message.paths[queue][1:]:
+            source = self._find_source(message, exchange)
+            is_dead_letter = exchange is source.dead_letters
+            is_rejected = source.arguments.get("x-overflow") == "reject-publish-dlx" and self._may_overflow(
+                message, source, is_rejected=True
+            )
+            if is_dead_letter and not is_rejected and not self._may_remove(message, source):
+                yield "lost", f"{subject} was dead-lettered by {source.name} without a reason"
+        hops, faults = message.count_hops(queue), self._count_faults(message.sent, deliveries[-1].time)
+        copies = 1 + sum(not item.is_redelivered for item in deliveries[1:])
+        acks = sum(item.reply == "ack" for item in deliveries)
+        # Each fault can repeat each step of the way, and lose an ack. So can a consumer that crashes.
+        if copies > 1 + hops * faults:
+            yield "copies", f"{subject} has {copies} unmarked copies after {faults} faults"
+        elif acks > 1 + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
+            yield "copies", f"{subject} was acknowledged {acks} times after {faults} faults"
+        has_keys = "x-cache-size" in queue.arguments and not self.histories[queue.name].is_salvaged
+        if has_keys and message.twin and self._get_deliveries(message.twin, queue):
+            yield "copies", f"{subject} was not deduplicated"
+        due = message.sent + message.route.is_delayed * message.delay_ms / 1000
+        if deliveries[0].time < due - CLOCK_ERROR_S:
+            yield "order", f"{subject} was delivered at {deliveries[0].time:.3f}, before its delay had passed"
+
+    # Order and gates
+
+    def _check_order(self, queue: Queue) -> Iterator[Finding]:
+        """Check the messages that a channel has published straight to the queue."""
+        is_grouped = "x-group-header" in queue.arguments
+        direct = [m for m in self.messages if queue in m.paths and m.channel and not m.count_hops(queue)]
+        newest: dict[tuple[int | None, ...], int] = {}
+        for item in self.histories[queue.name].deliveries:
+            message, subject = item.message, f"{item.message} in {queue.name} arrived at {item.time:.3f}"
+            is_in_group = is_grouped and message.group is not None
+            if message not in direct or (item.is_redelivered and not is_in_group):
+                continue
+            # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
+            consumer = item.channel if is_in_group or queue.consumer_count > 1 else None
+            lane = (consumer, message.channel, message.group if is_grouped else message.priority)
+            if message.id < newest.get(lane, 0):
+                yield "order", f"{subject}, after #{newest[lane]}"
+            newest[lane] = message.id
+            for earlier in direct[: direct.index(message)] if is_in_group else ():
+                is_ahead = (earlier.channel, earlier.group) == lane[1:] and earlier.confirmed < inf
+                if is_ahead and not (
+                    self.may_have_left(earlier, queue, item.time) or self._is_destroyed(earlier, queue.name)
+                ):
+                    yield "order", f"{subject}, before #{earlier.id} of its group had left"
+
+    def count_retained(self, queue: Queue) -> int:
+        """Return how many confirmed messages went straight to ``queue`` after its last limit on retention."""
+        limits = self._list_limits(queue, "retention-bytes", 0, inf)
+        start = max((until for _, until in limits), default=0)
+        direct = [m for m in self.messages if queue in m.paths and not m.count_hops(queue) and not m.twin]
+        return sum(m.sent > start and m.confirmed < inf and m.channel is not None for m in direct)
+
+    def _check_gate(self, queue: Queue) -> Iterator[Finding]:
+        history = self.histories[queue.name]
+
+        def list_arrivals(start: float, end: float) -> list[float]:
+            """Return the deliveries before ``end`` of the messages that were sent after ``start``."""
+            return [
+                item.time for item in history.deliveries if start <= item.message.sent and item.time < end
+            ]
+
+        for pause in history.pauses:
+            if leaked := list_arrivals(pause.start, pause.end):
+                yield "gate", f"{queue.name} delivered a message at {leaked[0]:.3f}, during {pause}"
+        if rate := int(queue.arguments.get("x-delivery-rate", 0)):
+            for start in sorted({message.sent for message in history.by_message}):
+                for count, time in enumerate(list_arrivals(start, inf), 1):
+                    if count > 1 + 1.05 * rate * (time - start + 0.1):
+                        yield (
+                            "gate",
+                            f"{queue.name} delivered {count} messages from {start:.3f} to {time:.3f}",
+                        )
+        if "x-breaker-threshold" in queue.arguments:
+            end = self.failing_until
+            opened = next((sample.time for sample in history.samples if sample.has_tripped), inf)
+            rejected = {item.message for item in history.deliveries if item.replied < end - 0.5}
+            # A new leader starts with an empty window, and a lost probe is replaced at once.
+            faults = self._count_faults(0, end)
+            if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
+                yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
+            probes = len(list_arrivals(opened, end))
+            if probes and probes > 1 + faults + 1050 * (end - opened) / BREAKER_BACKOFF_MS:
+                yield "gate", f"the open breaker of {queue.name} delivered {probes} messages"

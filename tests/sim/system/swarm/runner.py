@@ -1,0 +1,223 @@
+"""Run one seed of the swarm workload, and report which pairs of features a series of seeds has covered."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import traceback
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import combinations
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+
+from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
+from brokers.embedded.engine.core.queue.deduplication import KEY_BYTES
+from brokers.embedded.engine.management.links import host
+from tests.sim.system.faults import FAULTS, FaultInjector
+from tests.sim.system.machine import patch_attributes
+from tests.sim.system.swarm.checker import Checker, Finding, Sample
+from tests.sim.system.swarm.damage import DiskDamage
+from tests.sim.system.swarm.protocols import MqttClient, StompClient
+from tests.sim.system.swarm.topology import FEATURES, Topology
+from tests.sim.system.swarm.workload import PORTS, STUCK_GROUP, Workload
+from tests.sim.system.world import Violation, World
+
+SAMPLE_INTERVAL_S = 0.1
+WAIT_TIMEOUT_S = 45.0
+LATE_WILL_S = 15
+"""A will can be due this long after its connection has ended, if the connection's node was cut off."""
+MAX_IDLE_QUEUE_BYTES = 4096
+"""The accounted memory of an empty queue, without its deduplication keys."""
+
+
+class MetadataLost(Exception):
+    """Ends a run in which the nodes correctly report that damage has destroyed their metadata."""
+
+
+class Run:
+    def __init__(self, world: World, features: set[str], scenario: str | None) -> None:
+        os.environ.update(MQ_MQTT_PORT=str(PORTS[MqttClient]), MQ_STOMP_PORT=str(PORTS[StompClient]))
+        patch_attributes(host, {"socket": SimpleNamespace(socketpair=world.network.create_pair)})
+        world.wait_timeout_s = WAIT_TIMEOUT_S
+        self._world, self._features = world, features
+        self._topology = topology = Topology(features, world.rng)
+        self._checker = checker = Checker()
+        self._damage = DiskDamage(world, checker, scenario)
+        names = [queue.name for queue in topology.ordinary]
+        self._injector = FaultInjector(world, names, features, checker.faults, self._damage.strike)
+        self._workload = Workload(world, features, topology, self._checker)
+        self._findings: list[Finding] = []
+        self._backlogs: dict[str, int | None] = {}
+        """The number of unread messages in each queue, or None while it has no leader."""
+
+    def execute(self, seed: int, *, prints_history: bool) -> tuple[list[str], set[str]]:
+        """Run the seed and print its result. Return the violated properties and the features that were used."""
+        world, checker = self._world, self._checker
+        logging.getLogger("brokers").addHandler(world.errors)
+        try:
+            world.loop.run(self._simulate())
+        except MetadataLost:
+            world.note("the nodes report the loss of the metadata")
+        except Exception as error:
+            is_expected = isinstance(error, Violation) and not error.__cause__
+            text = str(error) if is_expected else "".join(traceback.format_exception(error, limit=-6))
+            self._findings.append(("drain", f"{text}; backlogs: {self._backlogs}"))
+        used = self._features - {*FAULTS} | {fault.name for fault in checker.faults if fault.name in FAULTS}
+        is_damaged = "disk-damage" in used
+        self._findings += [("errors", e) for e in world.errors.messages if "Traceback" in e or not is_damaged]
+        firsts = dict(reversed(self._findings))
+        print(
+            f"seed {seed}: {len(world.names)} nodes, {world.loop.now:.3f} s, {len(checker.messages)} messages,"
+            f" network checksum {world.network.checksum:08x}, {' '.join(sorted(used))}:"
+            f" {'VIOLATED ' + ' '.join(sorted(firsts)) if firsts else 'passed'}"
+        )
+        lines = [f"{name}: {text}" for name, text in sorted(firsts.items())]
+        if firsts or prints_history:
+            lines += [f"{queue.name}: {queue.arguments}" for queue in self._topology.queues]
+            for exchange in (*self._topology.exchanges, self._topology.topic):
+                targets = " ".join(queue.name for queue in exchange.targets)
+                lines.append(f"{exchange.name}{' (delayed)' * exchange.is_delayed} -> {targets}")
+            lines += map(str, checker.faults)
+        if prints_history:
+            lines += [*world.notes, *map(str, checker.messages)]
+            lines += [
+                f"{name}: {item}" for name, queue in checker.histories.items() for item in queue.deliveries
+            ]
+        print("".join(f"  {line}\n" for line in lines), end="")
+        return list(firsts), used
+
+    async def _simulate(self) -> None:
+        world, workload = self._world, self._workload
+        for name in world.names:
+            world.start(name)
+        await world.until(world.is_ready, "all nodes are ready")
+        await workload.declare()
+        await workload.start(self._damage.salvage)
+        sampler = asyncio.create_task(self._take_samples())
+        sampler.add_done_callback(asyncio.Task.result)
+        await self._injector.inject_until(world.loop.now + world.seconds)
+        await world.until(world.is_ready, "all nodes are back")
+        workload.is_running, self._checker.failing_until = False, world.loop.now
+        await asyncio.gather(*workload.producers)
+        await self._drain()
+        self._findings += self._checker.check(
+            [*dict.fromkeys(self._topology.queues + self._topology.topic.targets)]
+        )
+        for name, status in workload.statuses.items():
+            if status and (retained := await workload.read_status(name)).channel is None:
+                self._findings.append(("will", f"the will {retained} has replaced {status} of {name}"))
+        if self._findings:
+            return
+        workload.is_consuming = False
+        await asyncio.gather(*workload.consumers)
+        await self._check_history()
+        policy = {"name": "limit", "pattern": "", "definition": {"retention-bytes": 0}}
+        await world.call("set_policy", policy)
+        if "shovel" in self._features:
+            await world.call("delete_parameter", {"component": "shovel", "name": "shovel"})
+        if "streams" in self._features:
+            await world.call("delete_queue", {"name": "stream"})
+        await world.compare_replicas()
+        with suppress(Violation):
+            await world.until(lambda: not self._list_leaks(), "the nodes have released their memory")
+        self._findings += [("drain", leak) for leak in self._list_leaks()]
+
+    async def _check_history(self) -> None:
+        """Check that no queue has released its history, unless a replica or the disk space was lost."""
+        if {
+            "disk-damage",
+            "lose-disk",
+            "move",
+            "full-disk",
+            "drain-on-full-disks",
+            "memory-alarm",
+        } & self._features:
+            return
+        for queue in self._topology.ordinary:
+            history: Any = await self._world.call("history", {"name": queue.name, "count": 1})
+            if (retained := history["end"] - history["oldest"]) < self._checker.count_retained(queue):
+                self._findings.append(("history", f"{queue.name} retains only {retained} messages"))
+
+    async def _drain(self) -> None:
+        world, checker, workload = self._world, self._checker, self._workload
+        await world.until(self._are_other_groups_done, "the groups behind a stuck group are done")
+        workload.is_stuck = False
+        if "drain-on-full-disks" in self._features:
+            self._injector.fill_disks(world.names, 0)
+            names = [queue.name for queue in self._topology.ordinary if not queue.dead_letters]
+            await self._until_empty(names, "consumers have emptied their queues on full disks")
+            self._injector.free_disks()
+        await world.until(lambda: all(workload.statuses.values()), "all devices have published their status")
+        for _ in range(LATE_WILL_S if "mqtt" in self._features else 1):
+            await self._until_empty(self._backlogs, "all queues are empty")
+            if not any(checker.find_losses()):
+                return
+            await asyncio.sleep(1)
+
+    async def _until_empty(self, names: Iterable[str], description: str) -> None:
+        await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
+        await self._world.until(lambda: all(self._backlogs.get(name) == 0 for name in names), description)
+
+    def _are_other_groups_done(self) -> bool:
+        return all(
+            self._checker.may_have_left(message, queue) or self._backlogs.get(queue.name) == 0
+            for message in self._checker.messages
+            for queue in message.route.targets
+            if "x-group-header" in queue.arguments and message.group not in (None, STUCK_GROUP)
+            if message.confirmed < inf and not message.count_hops(queue)
+        )
+
+    def _list_leaks(self) -> list[str]:
+        messages, queues = self._checker.messages, self._topology.queues
+        key_counts = {queue.name: len(messages) for queue in queues if "x-cache-size" in queue.arguments}
+        will_count = sum(message.channel is None for message in messages)
+        return [
+            f"{owner.kind} {owner.name} uses {owner.size} bytes on {name}"
+            for name, node in self._world.nodes.items()
+            for owner in node.shares.memory.get_usage("/").list_owners()
+            if owner.kind not in ("topology", "queue")
+            or (
+                owner.kind == "queue"
+                and owner.size > MAX_IDLE_QUEUE_BYTES + KEY_BYTES * key_counts.get(owner.name, will_count)
+            )
+        ]
+
+    async def _take_samples(self) -> None:
+        """Record the state of each queue that has a leader of the latest term."""
+        world = self._world
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            if self._damage.is_metadata_loss_reported():
+                raise MetadataLost
+            nodes = [node for name, node in world.nodes.items() if world.processes[name].alive]
+            groups = {
+                info.name: info.group for node in nodes for info in node.service.metadata.state.queues()
+            }
+            groups.pop(RETAINED_QUEUE, None)
+            for name, group in groups.items():
+                self._backlogs[name] = None
+                members = [node for node in nodes if node.replication.multi.has(group)]
+                terms = [node.replication.multi.status(group).term for node in members]
+                for node, term in zip(members, terms, strict=True):
+                    replica = node.queues.replicas.get(group)
+                    if replica is not None and replica.leader is not None and term == max(terms):
+                        state, history = replica.state, self._checker.histories[name]
+                        counts = state.settled.floor, state.next_position, state.messages
+                        history.samples.append(Sample(world.loop.now, *counts, state.gate.breaker_trips > 0))
+                        read = (
+                            sum(item.reply == "ack" for item in history.deliveries) if name == "stream" else 0
+                        )
+                        self._backlogs[name] = state.messages - read
+
+
+def describe_coverage(used_features: list[list[str]]) -> str:
+    """Describe the pairs of features that occurred together in one of the seeds."""
+    pairs = set(combinations(sorted(FEATURES), 2))
+    missing = sorted(pairs.difference(*(combinations(sorted(used), 2) for used in used_features)))
+    names = " ".join("+".join(pair) for pair in missing[:40]) + " ..." * (len(missing) > 40)
+    return (
+        f"{len(pairs) - len(missing)} of {len(pairs)} pairs of features covered; missing: {names or 'none'}"
+    )

@@ -1,0 +1,151 @@
+"""The features of a seed, and the queues and exchanges that use them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from tests.sim.system.clients import Arguments
+from tests.sim.system.faults import FAULTS
+
+HOUR_MS = 3_600_000
+BREAKER_WINDOW, BREAKER_BACKOFF_MS = 4, 300
+TOPIC_EXCHANGE = "amq.topic"
+MQTT_SESSION = "subscriber"
+"""The client ID of a persistent session, which the model treats as a queue."""
+LIMITS: list[Arguments] = [{"x-max-length": 2}, {"x-max-length": 8}, {"x-max-length-bytes": 12_000}]
+QUEUE_FEATURES: dict[str, list[Arguments]] = {
+    "quorum": [{"x-queue-type": "quorum"}, {"x-queue-type": "quorum", "x-delivery-limit": -1}],
+    "priorities": [{"x-max-priority": 4}],
+    "drop-head": LIMITS,
+    "reject-publish": [limit | {"x-overflow": "reject-publish"} for limit in LIMITS],
+    "reject-publish-dlx": [limit | {"x-overflow": "reject-publish-dlx"} for limit in LIMITS],
+    "queue-ttl": [{"x-message-ttl": ttl, "x-expires": HOUR_MS} for ttl in (50, 1000, HOUR_MS, HOUR_MS)],
+    "deduplication": [{"x-message-deduplication": True, **window} for window in ({}, {"x-cache-size": 9999})],
+    "rate-limit": [{"x-delivery-rate": 40}],
+}
+CONSUMER_FEATURES: dict[str, list[Arguments]] = {
+    "delivery-limit": [{"x-delivery-limit": 0}, {"x-delivery-limit": 2}],
+    "retries": [{"x-retry-attempts": 1, "x-retry-backoff": "200"}],
+    "delayed-retries": [{"x-delayed-retry-type": "all", "x-delayed-retry-min": 50}],
+    "groups": [{"x-group-header": "group"}],
+    "single-active": [{"x-single-active-consumer": True}],
+    "breaker": [
+        {
+            "x-breaker-threshold": 50,
+            "x-breaker-window": BREAKER_WINDOW,
+            "x-breaker-backoff": str(BREAKER_BACKOFF_MS),
+        }
+    ],
+}
+"""The arguments that only the queues with consumers get."""
+FEATURES = (
+    *QUEUE_FEATURES,
+    *CONSUMER_FEATURES,
+    *("streams", "dead-letters", "at-least-once", "delays", "shovel", "redrive", "policies", "pause"),
+    *("message-ttl", "transactions", "mqtt", "stomp", "careless-clients", "competing-consumers"),
+    *("bursts", "large-messages", "many-queues", "drain-on-full-disks"),
+    *FAULTS,
+)
+USUAL_SHARE = 0.35
+SHARES = {"dead-letters": 0.7, "bursts": 0.08, "large-messages": 0.2, "many-queues": 0.03}
+SHARES |= dict.fromkeys(FAULTS, 0.15)
+"""The share of the seeds that have a feature. Expensive features are rare."""
+
+
+def draw_features(seed: int) -> set[str]:
+    """Give each feature its own generator, so that a new feature does not change the others."""
+    return {
+        name for name in FEATURES if random.Random(f"{seed} {name}").random() < SHARES.get(name, USUAL_SHARE)
+    }
+
+
+@dataclass(eq=False)
+class Exchange:
+    """Routes every message to all of its targets. The default exchange has one instance for each queue."""
+
+    name: str
+    targets: list[Queue]
+    is_delayed: bool = False
+
+    def find_paths(self) -> dict[Queue, list[Exchange]]:
+        """Return the queues that a message can reach, each with the exchanges on the way."""
+        paths = {queue: [self] for queue in self.targets}
+        for queue in self.targets:
+            for exchange in filter(None, (queue.dead_letters, queue.forwards)):
+                paths |= {other: [self, *path] for other, path in exchange.find_paths().items()}
+        return paths
+
+
+@dataclass(eq=False)
+class Queue:
+    name: str
+    arguments: Arguments = field(default_factory=dict)
+    dead_letters: Exchange | None = None
+    forwards: Exchange | None = None
+    """The destination of the shovel or the redrive that empties the queue in place of consumers."""
+    consumer_count: int = 1
+
+    @property
+    def is_stream(self) -> bool:
+        return self.arguments.get("x-queue-type") == "stream"
+
+
+class Topology:
+    """A message has at most one path to each queue, so a second copy in a queue is always a duplicate."""
+
+    def __init__(self, features: Collection[str], rng: random.Random) -> None:
+        self._features, self._rng = features, rng
+        self.exchanges: list[Exchange] = []
+        self.queues = [Queue("stream", {"x-queue-type": "stream"})] if "streams" in features else []
+        movers = [name for name in ("shovel", "redrive") if name in features]
+        self.ordinary = [Queue(f"q{number}") for number in range(rng.randint(2, 4 - len(movers) // 2))]
+        """The queues with consumers, except the stream."""
+        moved = [*map(Queue, movers)]
+        for name, variants in (QUEUE_FEATURES | CONSUMER_FEATURES).items():
+            candidates = self.ordinary + moved * (name in QUEUE_FEATURES)
+            for queue in rng.sample(candidates, rng.randint(1, 2)) if name in features else ():
+                queue.arguments |= rng.choice(variants)
+        for queue in (*self.ordinary[:2], *rng.sample(rest := self.ordinary[2:] + moved, len(rest))):
+            self._add(queue, is_moved=queue in moved)
+        self.routes = [self._create_exchange(f"in{number}", self._pick_targets()) for number in range(2)]
+        self.topic = Exchange(TOPIC_EXCHANGE, self._pick_targets())
+        self.routes += [self.topic, *(Exchange("", [queue]) for queue in self.queues)]
+        if "mqtt" in features:
+            self.topic.targets.append(Queue(MQTT_SESSION))
+        if "many-queues" in features:
+            backlogs = [Queue(f"backlog{number}", {"x-retention-bytes": 0}) for number in range(20)]
+            self.queues += backlogs
+            self.routes.append(self._create_exchange("backlogs", backlogs))
+
+    def _add(self, queue: Queue, *, is_moved: bool) -> None:
+        """Add a queue that passes its messages on only to earlier ones."""
+        rng, arguments = self._rng, queue.arguments
+        arguments |= rng.choice([{}, {"x-retention-bytes": 0}, {"x-retention-bytes": 20_000}])
+        if "x-group-header" in arguments:
+            arguments.pop("x-max-priority", None)
+        if is_moved:
+            queue.forwards = self._create_exchange(f"from-{queue.name}", self._pick_targets())
+        elif "competing-consumers" in self._features:
+            queue.consumer_count = rng.choice([1, 3, 3])
+        targets = self._pick_targets(queue.forwards.find_paths() if queue.forwards else ())
+        if targets and "dead-letters" in self._features and rng.random() < 0.8:
+            queue.dead_letters = self._create_exchange(f"dead-{queue.name}", targets)
+            arguments["x-dead-letter-exchange"] = queue.dead_letters.name
+            if "at-least-once" in self._features and rng.random() < 0.8:
+                arguments["x-dead-letter-strategy"] = "at-least-once"
+        self.queues.append(queue)
+
+    def _pick_targets(self, reached: Collection[Queue] = ()) -> list[Queue]:
+        targets: list[Queue] = []
+        for queue in self._rng.sample(self.queues, len(self.queues)):
+            taken = {*reached, *Exchange("", targets).find_paths()}
+            if len(targets) < 2 and taken.isdisjoint(Exchange("", [queue]).find_paths()):
+                targets.append(queue)
+        return targets
+
+    def _create_exchange(self, name: str, targets: list[Queue]) -> Exchange:
+        is_delayed = "delays" in self._features and (name == "in0" or self._rng.random() < 0.2)
+        self.exchanges.append(Exchange(name, targets, is_delayed))
+        return self.exchanges[-1]

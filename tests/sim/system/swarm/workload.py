@@ -1,0 +1,351 @@
+"""The clients and the operator of a swarm run. They record what they observe in the checker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from math import inf
+from typing import Any, TypeVar
+
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.amqp import methods as m
+from tests.sim.system.clients import Arguments, Client, ConnectionClosed
+from tests.sim.system.faults import Period
+from tests.sim.system.mqtt.codec import Will
+from tests.sim.system.swarm.checker import Checker, Delivery, Message
+from tests.sim.system.swarm.protocols import MqttClient, StompClient
+from tests.sim.system.swarm.topology import MQTT_SESSION, Exchange, Queue, Topology
+from tests.sim.system.world import Violation, World
+
+AnyClient = TypeVar("AnyClient", bound=Client)
+
+PORTS: dict[type[Client], int] = {MqttClient: 1900, StompClient: 2000}
+"""The ports of the first node."""
+POLICIES: list[Arguments] = [
+    {"max-length": 1},
+    {"message-ttl": 50},
+    {"delivery-limit": 0},
+    {"max-length": 4},
+    {"retention-bytes": 0},
+]
+STUCK_GROUP = 0
+"""Consumers requeue this group's messages until the other groups are done."""
+LATE_CALL_S = 6.0
+"""A call that seemed to fail can still take effect for ``rpc.MAX_CALL_AGE_S``."""
+
+
+class Workload:
+    def __init__(self, world: World, features: Collection[str], topology: Topology, checker: Checker) -> None:
+        self._world, self._rng, self._loop = world, world.rng, world.loop
+        self._features, self._topology, self._checker = features, topology, checker
+        self._channels = count(1)
+        self.is_running = self.is_stuck = self.is_consuming = True
+        self.producers: list[asyncio.Task[None]] = []
+        """The tasks that end after ``is_running`` is cleared. The others end after ``is_consuming`` is."""
+        self.consumers: list[asyncio.Task[None]] = []
+        self.statuses: dict[str, Message | None] = {}
+        """The acknowledged status that each MQTT device has published on its current connection."""
+
+    async def declare(self) -> None:
+        topology, client = self._topology, await self._connect(Client)
+        for queue in topology.queues:
+            await client.declare(queue.name, queue.arguments)
+        for exchange in topology.exchanges:
+            type_ = "x-delayed-message" if exchange.is_delayed else "fanout"
+            arguments = {"x-delayed-type": "fanout"} if exchange.is_delayed else {}
+            await client.request(m.ExchangeDeclare(exchange.name, type_, durable=True, arguments=arguments))
+        for exchange in (*topology.exchanges, topology.topic):
+            for queue in exchange.targets:
+                if queue.name != MQTT_SESSION:
+                    await client.request(m.QueueBind(queue.name, exchange.name, "#"))
+        client.close()
+        if "mqtt" in self._features:
+            subscriber = await self._connect(MqttClient)
+            await subscriber.log_in(MQTT_SESSION, is_persistent=True)
+            await subscriber.subscribe("#")
+            subscriber.close()
+
+    async def start(self, salvage: Callable[[], Awaitable[None]]) -> None:
+        features, rng, topology = self._features, self._rng, self._topology
+        producers = [self._publish] * 2
+        consumers = []
+        for queue in topology.queues:
+            if queue.name == "shovel":
+                value = {
+                    "src-uri": "amqp://",
+                    "src-queue": "shovel",
+                    "dest-uri": "amqp://",
+                    "reconnect-delay": 1,
+                }
+                value |= {"dest-exchange": "from-shovel", "src-prefetch-count": rng.choice([1, 20])}
+                await self._call("set_parameter", {"component": "shovel", "name": "shovel", "value": value})
+            elif queue.name == "redrive":
+                consumers.append(self._redrive)
+            else:
+                # Slow and absent consumers let the queues fill up.
+                pause_s = rng.choice([0.02, 0.2, 0.2, 0.5, inf]) if queue in topology.ordinary else inf
+                consumers += [partial(self._consume, queue, pause_s)] * queue.consumer_count
+        if "mqtt" in features:
+            consumers.append(partial(self._consume, topology.topic.targets[-1], 0.2))
+            consumers += [partial(self._run_device, f"device{number}") for number in range(2)]
+        consumers.append(lambda: asyncio.sleep(0.3) if self.is_running else salvage())
+        producers += [partial(self._change_policy, rng.choice(topology.ordinary))] * ("policies" in features)
+        producers += [partial(self._pause, rng.choice(topology.ordinary))] * ("pause" in features)
+        self.producers = [asyncio.create_task(self._repeat(f, lambda: self.is_running)) for f in producers]
+        self.consumers = [asyncio.create_task(self._repeat(f, lambda: self.is_consuming)) for f in consumers]
+        for task in self.consumers:  # An exception ends the run at once.
+            task.add_done_callback(asyncio.Task.result)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]], condition: Callable[[], bool]) -> None:
+        while condition():
+            try:
+                await work()
+            except ConnectionClosed as error:
+                self._world.note(f"a client has lost its connection: {error}")
+                await asyncio.sleep(0.3)
+
+    async def _connect(self, protocol: type[AnyClient]) -> AnyClient:
+        nodes = self._world.config.nodes
+        index = self._rng.randrange(len(nodes))
+        return await protocol.connect(PORTS[protocol] + index if protocol in PORTS else nodes[index].amqp)
+
+    def _has(self, feature: str, probability: float) -> bool:
+        return feature in self._features and self._rng.random() < probability
+
+    # Publishers
+
+    def _create_message(self, route: Exchange, channel: int | None, size: int = 0) -> Message:
+        messages = self._checker.messages
+        body = b"<message %d>" % len(messages) + self._rng.randbytes(size // 2).hex().encode()
+        messages.append(Message(len(messages), route, route.find_paths(), body, self._loop.now, channel))
+        return messages[-1]
+
+    def find_message(self, body: bytes) -> Message:
+        messages = self._checker.find_messages(body[:30])
+        if not messages or messages[0].body != body:
+            raise Violation(f"a delivered body was never published: {body[:40]!r}")
+        return messages[0]
+
+    def _track_confirms(self, client: Client) -> Callable[[list[Message]], Awaitable[None]]:
+        """Return a function that must be awaited with each published batch, and waits for its confirms."""
+        tags, unconfirmed = count(1), dict[int, Message]()
+
+        def on_confirm(tag: int, multiple: bool, is_ack: bool) -> None:
+            for number in [n for n in unconfirmed if n <= tag] if multiple else [tag]:
+                unconfirmed.pop(number).confirmed = self._loop.now if is_ack else inf
+
+        async def wait(batch: list[Message]) -> None:
+            unconfirmed.update((next(tags), message) for message in batch)
+            await self._world.until(
+                lambda: client.is_closed or len(unconfirmed) <= max_unconfirmed * self.is_running,
+                "all publishes are acked or nacked",
+            )
+
+        client.on_confirm, max_unconfirmed = on_confirm, 0 if isinstance(client, MqttClient) else 20
+        return wait
+
+    async def _publish(self) -> None:
+        rng, is_stomp = self._rng, self._has("stomp", 0.4)
+        is_transactional = not is_stomp and self._has("transactions", 0.5)
+        client, channel = await self._connect(StompClient if is_stomp else Client), next(self._channels)
+        wait_for_confirms = self._track_confirms(client)
+        await (client.request(m.TxSelect()) if is_transactional else client.confirm())
+        for _ in range(rng.randint(1, 10)):
+            route, batch = rng.choice(self._topology.routes), list[Message]()
+            for _ in range(rng.choice([30, 150]) if self._has("bursts", 0.15) else rng.choice([1, 2, 6])):
+                batch.append(self._send(client, route, channel, batch[-1] if batch else None))
+            if not is_transactional:
+                await wait_for_confirms(batch)
+            else:
+                is_rolled_back = rng.random() < 0.2
+                for message in batch:
+                    message.is_rolled_back = is_rolled_back
+                await client.request(m.TxRollback() if is_rolled_back else m.TxCommit())
+                for message in batch if not is_rolled_back else ():
+                    message.confirmed = self._loop.now
+            await asyncio.sleep(rng.choice([0.0, 0.1, 0.4, 0.8]))
+            if not self.is_running:
+                break
+        if not is_transactional:
+            await wait_for_confirms([])
+        client.close()
+
+    def _send(self, client: Client, route: Exchange, channel: int, previous: Message | None) -> Message:
+        rng = self._rng
+        size = rng.choice([9000, 9000, 100_000]) if self._has("large-messages", 0.2) else rng.choice([0, 300])
+        message = self._create_message(route, channel, size)
+        message.priority, message.group = rng.choice([0, 0, 3, 9]), rng.randrange(4)
+        message.delay_ms = rng.choice([20, 700]) if self._has("delays", 0.7) else 0
+        if previous is not None and previous.twin is None and self._has("deduplication", 0.3):
+            message.twin, previous.twin = previous, message
+        headers: Arguments = {"group": message.group, "x-delay": message.delay_ms}
+        headers["x-deduplication-header"] = str((message.twin or message).id)
+        ttl_ms = rng.choice([0, 100, 1500]) if self._has("message-ttl", 0.3) else None
+        message.ttl_ms = inf if ttl_ms is None else ttl_ms
+        key = "data" if route.name else route.targets[0].name
+        client.publish_to(route.name, key, message.body, headers, message.priority, ttl_ms)
+        return message
+
+    async def _run_device(self, name: str) -> None:
+        """Connect with a retained will, replace it with a retained status, and lose the connection."""
+        client, channel, route = await self._connect(MqttClient), next(self._channels), self._topology.topic
+        wait_for_confirms, will = self._track_confirms(client), self._create_message(route, None)
+        self.statuses[name] = None
+        await client.log_in(name, Will(f"status/{name}", will.body, 1, 0, is_retained=True))
+        leave_at = self._loop.now + self._rng.uniform(0, 3)
+        while (
+            self.is_consuming and not client.is_closed and not (self.is_running and self._loop.now > leave_at)
+        ):
+            if self.statuses[name] is None:
+                status = self._create_message(route, channel)
+                client.publish_to(route.name, f"status/{name}", status.body, {}, 0)
+                await wait_for_confirms([status])
+                self.statuses[name] = status if status.confirmed < inf else None
+            await asyncio.sleep(0.2)
+        self.statuses[name] = None
+        if self.is_consuming:
+            client.close()
+            will.confirmed = self._loop.now
+
+    async def read_status(self, name: str) -> Message:
+        """Return the retained message of a device."""
+        client, bodies = await self._connect(MqttClient), list[bytes]()
+        client.on_message = lambda tag, redelivered, body: bodies.append(body)
+        await client.log_in("reader")
+        await client.subscribe(f"status/{name}")
+        await self._world.until(lambda: bool(bodies), f"the retained status of {name} arrives")
+        client.close()
+        return self.find_message(bodies[0])
+
+    # Consumers
+
+    async def _consume(self, queue: Queue, pause_s: float) -> None:
+        rng, history = self._rng, self._checker.histories[queue.name]
+        while pause_s == inf and self.is_running:
+            await asyncio.sleep(0.2)
+        # Unread deliveries would excuse any loss in a queue with a low delivery limit.
+        may_crash = queue.arguments.get("x-delivery-limit", -1) == -1 and "policies" not in self._features
+        is_stomp = may_crash and not queue.is_stream and self._has("stomp", 0.4)
+        protocol = MqttClient if queue.name == MQTT_SESSION else StompClient if is_stomp else Client
+        client, channel = await self._connect(protocol), next(self._channels)
+        unacked: dict[int, Delivery] = {}
+
+        def on_message(tag: int, redelivered: bool, body: bytes) -> None:
+            delivery = unacked[tag] = Delivery(self.find_message(body), self._loop.now, channel, redelivered)
+            history.deliveries.append(delivery)
+            history.by_message[delivery.message].append(delivery)
+
+        client.on_message = on_message
+        try:
+            is_polling = await self._subscribe(client, queue)
+            leave_at = self._loop.now + rng.uniform(0, 6)
+            while self.is_consuming and not (self.is_running and self._loop.now > leave_at):
+                await asyncio.sleep(rng.uniform(0, 2 * pause_s) if self.is_running else 0.05)
+                client.check_open()
+                while is_polling and len(unacked) < 5 and (delivery := await client.get(queue.name)):
+                    on_message(*delivery)
+                for tag in rng.sample(sorted(unacked), len(unacked)):
+                    if not self.is_running or rng.random() < 0.8:
+                        self._settle(client, queue, tag, unacked.pop(tag))
+            if protocol is Client and not (may_crash and rng.random() < 0.5):
+                await (client.confirm() if is_polling else client.cancel())
+            else:
+                history.abrupt_closes += 1
+            client.close()
+        except ConnectionClosed as error:
+            history.abrupt_closes += not client.is_reset
+            for item in history.deliveries:
+                item.is_node_lost |= client.is_reset and item.channel == channel
+            if str(error).startswith("404") and "careless-clients" in self._features:
+                await self._recreate(queue)
+            raise
+
+    async def _subscribe(self, client: Client, queue: Queue) -> bool:
+        """Start a consumer, or return True if the client is to poll with ``basic.get``."""
+        if isinstance(client, MqttClient):
+            await client.log_in(MQTT_SESSION, is_persistent=True)
+        elif queue.is_stream:
+            await client.consume(queue.name, 100, {"x-stream-offset": "first"})
+        else:
+            if type(client) is Client:
+                await client.declare(queue.name, queue.arguments)
+                if "x-single-active-consumer" not in queue.arguments and self._rng.random() < 0.15:
+                    return True
+            await client.consume(queue.name, self._rng.choice([1, 2, 10, 0] if self.is_running else [50]))
+        return False
+
+    def _settle(self, client: Client, queue: Queue, tag: int, delivery: Delivery) -> None:
+        client.check_open()
+        roll = self._rng.random() if self.is_running and queue.name != MQTT_SESSION else 1
+        if roll < 0.15 or (self.is_running and "x-breaker-threshold" in queue.arguments):
+            delivery.reply = "reject"
+        elif roll < 0.25 or (
+            self.is_stuck and "x-group-header" in queue.arguments and delivery.message.group == STUCK_GROUP
+        ):
+            delivery.reply = "requeue"
+        else:
+            delivery.reply = "ack"
+        delivery.replied = self._loop.now
+        client.ack(tag) if delivery.reply == "ack" else client.reject(tag, delivery.reply == "requeue")
+
+    async def _recreate(self, queue: Queue) -> None:
+        """Delete and declare a queue that was reported as missing, as OpenStack's oslo.messaging does."""
+        self._world.note(f"a client deletes {queue.name} after a 404")
+        client = await self._connect(Client)
+        await client.request(m.QueueDelete(queue.name))
+        await client.declare(queue.name, queue.arguments)
+        client.close()
+
+    # The operator
+
+    async def _call(self, method: str, params: Mapping[str, object]) -> Any:
+        """Call a control method until it succeeds, and until no failed attempt can take effect any more."""
+        world, deadline = self._world, self._world.deadline()
+        while self._loop.now < deadline:
+            name = self._rng.choice(world.names)
+            process, node = world.processes[name], world.nodes[name]
+            if not process.alive or process.stopped or not node.local.ready.is_set():
+                await asyncio.sleep(0.1)
+                continue
+            call = world.spawn_on(name, node.api.call(method, {"vhost": "/", **params}))
+            while not call.done() and process.alive:  # The call never ends if its node is killed.
+                await asyncio.sleep(0.02)
+            with suppress(ControlError, asyncio.InvalidStateError):
+                result = call.result()
+                world.note(f"{method} {params}")
+                return result
+            world.note(f"{method} {params} has failed: {call.done() and call.exception()}")
+            self._checker.faults.append(Period("failed call", self._loop.now, self._loop.now))
+            await asyncio.sleep(LATE_CALL_S)
+        raise Violation(f"{method} {params} did not succeed before the timeout")
+
+    async def _change_policy(self, queue: Queue) -> None:
+        period, policy = Period("policy", self._loop.now), self._rng.choice(POLICIES)
+        self._checker.histories[queue.name].policies.append((period, policy))
+        await self._call("set_policy", {"name": "limit", "pattern": f"^{queue.name}$", "definition": policy})
+        # Further entries make it likely that the latest snapshot of the metadata has the policy.
+        for number in range(self._rng.randint(0, 6)):
+            await self._call(
+                "set_policy", {"name": "other", "pattern": "^$", "definition": {"expires": number + 1}}
+            )
+        await asyncio.sleep(self._rng.uniform(0, 1))
+        await self._call("delete_policy", {"name": "limit"})
+        period.end = self._loop.now
+        await asyncio.sleep(self._rng.uniform(0, 3))
+
+    async def _pause(self, queue: Queue) -> None:
+        await self._call("pause_queue", {"name": queue.name})
+        start = self._loop.now
+        await asyncio.sleep(self._rng.uniform(0.5, 3))
+        self._checker.histories[queue.name].pauses.append(Period("pause", start, self._loop.now))
+        await self._call("resume_queue", {"name": queue.name})
+        await asyncio.sleep(self._rng.uniform(0, 1))
+
+    async def _redrive(self) -> None:
+        await asyncio.sleep(0.7)
+        if self._checker.histories["redrive"].samples[-1].messages:
+            run = str(next(self._channels))
+            await self._call("redrive", {"name": "redrive", "run": run, "exchange": "from-redrive"})
