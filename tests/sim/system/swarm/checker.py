@@ -94,7 +94,8 @@ class QueueHistory:
     """The number of consumers that may have failed a delivery which they never read."""
     destroyed: set[Message] = field(default_factory=set)
     """The messages in records without an intact copy."""
-    is_salvaged: bool = False
+    reported_losses: float | None = None
+    """The number of messages that salvages have reported as lost, or None without a salvage."""
 
 
 class Checker:
@@ -105,19 +106,19 @@ class Checker:
         self.failing_until = inf
         """Until then, the consumers of a queue with a circuit breaker reject every message."""
         self.faults: list[Period] = []
-        self._reported_losses: defaultdict[str, float] = defaultdict(float)
 
     def check(self, queues: list[Queue]) -> Iterator[Finding]:
         yield from self.find_losses()
         for queue in queues:
-            for message, deliveries in self.histories[queue.name].by_message.items():
-                yield from self._check_copies(message, queue, deliveries)
-            lost = [m for m in self.histories[queue.name].destroyed if m.confirmed < inf]
+            history = self.histories[queue.name]
             lost = [
-                m for m in lost if not (m.count_hops(queue) or queue.forwards or self.may_have_left(m, queue))
+                m for m in history.destroyed if m.confirmed < inf and m.channel and not m.count_hops(queue)
             ]
-            if len(lost) > self._reported_losses[queue.name]:
-                yield "lost", f"{queue.name} has not reported the loss of {len(lost)} messages"
+            count = sum(not self._may_be_gone(message, queue) for message in lost)
+            if count > (history.reported_losses or 0) and not queue.forwards:
+                yield "lost", f"{queue.name} has not reported the loss of {count} messages"
+            for message, deliveries in history.by_message.items():
+                yield from self._check_copies(message, queue, deliveries)
             yield from self._check_order(queue)
             yield from self._check_gate(queue)
 
@@ -131,15 +132,13 @@ class Checker:
         queue = next((queue for queue in message.paths if queue.name == name), None)
         return bool(queue and not message.count_hops(queue) and self._find_exit_time(message, queue) < inf)
 
-    def on_salvaged(self, name: str, lost_count: int | None) -> None:
-        """Record a salvage, and the number of messages that it has reported as lost, if that is known."""
-        history = self.histories[name]
-        history.is_salvaged = True
-        self.faults.append(Period("salvage", history.samples[-1].time, history.samples[-1].time))
-        self._reported_losses[name] += inf if lost_count is None else lost_count
+    def on_salvaged(self, name: str, time: float, lost_count: float) -> None:
+        """Record a salvage, and the number of messages that it has reported as lost."""
+        self.histories[name].reported_losses = (self.histories[name].reported_losses or 0) + lost_count
+        self.faults.append(Period("salvage", time, time))
 
     def _is_destroyed(self, message: Message, name: str) -> bool:
-        return self.histories[name].is_salvaged and message in self.histories[name].destroyed
+        return self.histories[name].reported_losses is not None and message in self.histories[name].destroyed
 
     def _get_deliveries(self, message: Message, queue: Queue) -> list[Delivery]:
         return self.histories[queue.name].by_message.get(message, [])
@@ -157,8 +156,10 @@ class Checker:
             if source.arguments.get("x-overflow") == "reject-publish-dlx" and following:
                 return inf  # The source forwards a rejected message without storing it.
             for name in [exchange.name] * exchange.is_delayed + [source.name]:
-                # A salvage gives the messages new positions.
-                samples = [] if self.histories[name].is_salvaged else self.histories[name].samples
+                history = self.histories[name]
+                samples = (
+                    history.samples if history.reported_losses is None else []
+                )  # Positions have changed.
                 later = samples[bisect_left(samples, (time,)) :]
                 time = next((item.time for item in later if item.floor >= later[0].next_position), inf)
         return time
@@ -220,6 +221,9 @@ class Checker:
         ) and not queue.is_stream
 
     def may_have_left(self, message: Message, queue: Queue, by: float = inf) -> bool:
+        return self._is_destroyed(message, queue.name) or self._may_be_gone(message, queue, by)
+
+    def _may_be_gone(self, message: Message, queue: Queue, by: float = inf) -> bool:
         return (
             any(item.reply == "ack" and item.replied <= by for item in self._get_deliveries(message, queue))
             or (message.twin is not None and "x-message-deduplication" in queue.arguments)
@@ -285,7 +289,7 @@ class Checker:
             yield "copies", f"{subject} has {copies} unmarked copies after {faults} faults"
         elif acks > 1 + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
             yield "copies", f"{subject} was acknowledged {acks} times after {faults} faults"
-        has_keys = "x-cache-size" in queue.arguments and not self.histories[queue.name].is_salvaged
+        has_keys = "x-cache-size" in queue.arguments and self.histories[queue.name].reported_losses is None
         if has_keys and message.twin and self._get_deliveries(message.twin, queue):
             yield "copies", f"{subject} was not deduplicated"
         due = message.sent + message.route.is_delayed * message.delay_ms / 1000
@@ -312,9 +316,7 @@ class Checker:
             newest[lane] = message.id
             for earlier in direct[: direct.index(message)] if is_in_group else ():
                 is_ahead = (earlier.channel, earlier.group) == lane[1:] and earlier.confirmed < inf
-                if is_ahead and not (
-                    self.may_have_left(earlier, queue, item.time) or self._is_destroyed(earlier, queue.name)
-                ):
+                if is_ahead and not self.may_have_left(earlier, queue, item.time):
                     yield "order", f"{subject}, before #{earlier.id} of its group had left"
 
     def count_retained(self, queue: Queue) -> int:

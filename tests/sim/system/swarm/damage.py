@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -133,7 +134,8 @@ class DiskDamage:
                 result: Any = await world.call("salvage_queue", {"name": info.name, "kind": kind})
                 self._note(f"salvaged {info.name}: {result}")
                 # Without the start of a lost entry, the node can report only a lower bound.
-                self._checker.on_salvaged(info.name, result["lost_messages"] if result["is_exact"] else None)
+                lost_count = result["lost_messages"] if result["is_exact"] else inf
+                self._checker.on_salvaged(info.name, world.loop.now, lost_count)
 
     def _inject(self) -> None:
         records = {name: self._read_log(name) for name in self._world.names}

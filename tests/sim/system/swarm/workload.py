@@ -176,6 +176,8 @@ class Workload:
     def _send(self, client: Client, route: Exchange, channel: int, previous: Message | None) -> Message:
         rng = self._rng
         size = rng.choice([9000, 9000, 100_000]) if self._has("large-messages", 0.2) else rng.choice([0, 300])
+        if any("x-max-length-bytes" in queue.arguments for queue in route.find_paths()):
+            size = min(size, 9000)  # A message that never fits would be retried forever.
         message = self._create_message(route, channel, size)
         message.priority, message.group = rng.choice([0, 0, 3, 9]), rng.randrange(4)
         message.delay_ms = rng.choice([20, 700]) if self._has("delays", 0.7) else 0
@@ -206,9 +208,8 @@ class Workload:
                 self.statuses[name] = status if status.confirmed < inf else None
             await asyncio.sleep(0.2)
         self.statuses[name] = None
-        if self.is_consuming:
-            client.close()
-            will.confirmed = self._loop.now
+        client.close()
+        will.confirmed = self._loop.now
 
     async def read_status(self, name: str) -> Message:
         """Return the retained message of a device."""
