@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import cycle
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -70,20 +71,25 @@ class FaultInjector:
         self._names = world.names
         self._rng = world.rng
         self._queues = queues
-        self._enabled = {*features} & {*(FAULTS if len(world.names) > 1 else SINGLE_NODE_FAULTS)}
+        self._features = {*features} & {*(FAULTS if len(world.names) > 1 else SINGLE_NODE_FAULTS)}
         self._history = history
-        self._damage_disks = damage_disks
+        self._disk_damage = damage_disks
 
     async def inject_until(self, end: float) -> None:
-        """Inject faults until the virtual time ``end``."""
+        """Inject faults until the virtual time ``end``, and each enabled one at least once."""
         await asyncio.gather(*(self._inject_repeatedly(end, kind) for kind in (MAJOR_FAULTS, MINOR_FAULTS)))
         self._network.heal()
         await asyncio.sleep(end - self._loop.now)
 
     async def _inject_repeatedly(self, end: float, faults: Sequence[str]) -> None:
         await asyncio.sleep(self._rng.uniform(0.3, 2))
-        while self._loop.now < end and (enabled := [fault for fault in faults if fault in self._enabled]):
-            period, name = Period(self._rng.choice(enabled), self._loop.now), self._rng.choice(self._names)
+        enabled = [fault for fault in self._rng.sample(faults, len(faults)) if fault in self._features]
+        # Replacing a replica after disk damage could remove the only intact copy.
+        enabled.sort(key="disk-damage".__eq__)
+        for number, fault in enumerate(cycle(enabled)):
+            if number >= len(enabled) and (self._loop.now > end or "disk-damage" in enabled):
+                return
+            period, name = Period(fault, self._loop.now), self._rng.choice(self._names)
             self._history.append(period)
             await getattr(self, f"_{period.name.replace('-', '_')}")(name)
             period.end = self._loop.now
@@ -105,10 +111,6 @@ class FaultInjector:
         for name in names:
             world.start(name)
         await asyncio.sleep(0.05)
-
-    async def _disk_damage(self, name: str) -> None:
-        self._enabled -= {"lose-disk", "move"}  # They could remove the only intact copy.
-        await self._damage_disks(name)
 
     async def _metadata_lag(self, name: str) -> None:
         """Let a node miss the changes of the metadata, and try to make it the leader of every queue."""
@@ -271,8 +273,8 @@ class FaultInjector:
     async def _full_disk(self, name: str) -> None:
         """Fill one disk, or all disks, as another program would."""
         names = self._names if self._rng.random() < 0.3 else [name]
-        self.fill_disks(names, self._rng.choice([0, 50_000, 500_000, 2_000_000]))
-        await asyncio.sleep(self._rng.uniform(0.5, 5))
+        self.fill_disks(names, self._rng.choice([0, 0, 50_000, 500_000]))
+        await asyncio.sleep(self._rng.uniform(1, 6))
         self.free_disks()
 
     async def _memory_alarm(self, name: str) -> None:

@@ -20,6 +20,7 @@ CLOCK_ERROR_S = 0.05
 RECOVERY_S = 3.0
 """For this long after its end, a fault can still cause an election or break a connection."""
 MAX_HEADER_BYTES = 1000
+"""A queue may reject a message before it has verified that only the bodies count toward its size."""
 MESSAGE_ID = re.compile(rb"<message (\d+)>")
 
 Finding = tuple[str, str]
@@ -144,7 +145,8 @@ class Checker:
         return self.histories[queue.name].by_message.get(message, [])
 
     def _count_faults(self, start: float, end: float) -> int:
-        return sum(fault.start <= end and start <= fault.end + RECOVERY_S for fault in self.faults)
+        faults = [fault for fault in self.faults if fault.name not in ("memory-alarm", "set-clock")]
+        return sum(fault.start <= end and start <= fault.end + RECOVERY_S for fault in faults)
 
     # What the configuration allows
 
@@ -194,7 +196,10 @@ class Checker:
                     default=0,
                 )
                 sizes = (len(m.body) for m in self.messages if queue in m.paths and m.sent <= until)
-                if length * (1 if key == "max-length" else max(sizes) + MAX_HEADER_BYTES) > limit:
+                if (
+                    length * (1 if key == "max-length" else max(sizes) + is_rejected * MAX_HEADER_BYTES)
+                    > limit
+                ):
                     return True
         return False
 
@@ -248,7 +253,10 @@ class Checker:
                 for item in (message, message.twin)[: 1 + is_deduplicated]
                 if item
             ]
-            if all(losses) and not (may_reject and self._may_overflow(message, queue, is_rejected=True)):
+            # A queue that dead-letters a rejected message does so without retries, and is not asked again.
+            is_final = may_reject or queue.arguments.get("x-overflow") == "reject-publish-dlx"
+            is_final &= exchange is not message.route or message.count_hops(queue) > 0 or not message.channel
+            if all(losses) and not (is_final and self._may_overflow(message, queue, is_rejected=True)):
                 return losses[0]
         return None
 

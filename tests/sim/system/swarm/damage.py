@@ -96,8 +96,6 @@ class DiskDamage:
     async def strike(self, name: str) -> None:
         """Damage the disks while all, one or none of the nodes are stopped."""
         world, rng = self._world, self._rng
-        if self._destroyed_groups:
-            return
         await world.until(world.is_in_sync, "all replicas are in sync")
         node = world.nodes[name]
         self._queues = {info.group: info for info in node.service.metadata.state.queues() if info.replicas}

@@ -14,7 +14,7 @@ BREAKER_WINDOW, BREAKER_BACKOFF_MS = 4, 300
 TOPIC_EXCHANGE = "amq.topic"
 MQTT_SESSION = "subscriber"
 """The client ID of a persistent session, which the model treats as a queue."""
-LIMITS: list[Arguments] = [{"x-max-length": 2}, {"x-max-length": 8}, {"x-max-length-bytes": 12_000}]
+LIMITS: list[Arguments] = [{"x-max-length": 1}, {"x-max-length": 3}, {"x-max-length-bytes": 1000}]
 QUEUE_FEATURES: dict[str, list[Arguments]] = {
     "quorum": [{"x-queue-type": "quorum"}, {"x-queue-type": "quorum", "x-delivery-limit": -1}],
     "priorities": [{"x-max-priority": 4}],
@@ -50,7 +50,7 @@ FEATURES = (
 )
 USUAL_SHARE = 0.35
 SHARES = {"dead-letters": 0.7, "bursts": 0.08, "large-messages": 0.2, "many-queues": 0.03}
-SHARES |= dict.fromkeys(FAULTS, 0.15)
+SHARES |= dict.fromkeys(FAULTS, 0.12)
 """The share of the seeds that have a feature. Expensive features are rare."""
 
 
@@ -100,18 +100,18 @@ class Topology:
         self.exchanges: list[Exchange] = []
         self.queues = [Queue("stream", {"x-queue-type": "stream"})] if "streams" in features else []
         movers = [name for name in ("shovel", "redrive") if name in features]
-        self.ordinary = [Queue(f"q{number}") for number in range(rng.randint(2, 4 - len(movers) // 2))]
+        self.ordinary = [Queue(f"q{number}") for number in range(3 if movers else rng.randint(3, 4))]
         """The queues with consumers, except the stream."""
         moved = [*map(Queue, movers)]
         for name, variants in (QUEUE_FEATURES | CONSUMER_FEATURES).items():
             candidates = self.ordinary + moved * (name in QUEUE_FEATURES)
-            for queue in rng.sample(candidates, rng.randint(1, 2)) if name in features else ():
+            for queue in rng.sample(candidates, 2) if name in features else ():
                 queue.arguments |= rng.choice(variants)
         for queue in (*self.ordinary[:2], *rng.sample(rest := self.ordinary[2:] + moved, len(rest))):
             self._add(queue, is_moved=queue in moved)
         self.routes = [self._create_exchange(f"in{number}", self._pick_targets()) for number in range(2)]
         self.topic = Exchange(TOPIC_EXCHANGE, self._pick_targets())
-        self.routes += [self.topic, *(Exchange("", [queue]) for queue in self.queues)]
+        self.routes = [*self.routes * 2, self.topic, *(Exchange("", [queue]) for queue in self.queues)]
         if "mqtt" in features:
             self.topic.targets.append(Queue(MQTT_SESSION))
         if "many-queues" in features:
@@ -130,7 +130,8 @@ class Topology:
         elif "competing-consumers" in self._features:
             queue.consumer_count = rng.choice([1, 3, 3])
         targets = self._pick_targets(queue.forwards.find_paths() if queue.forwards else ())
-        if targets and "dead-letters" in self._features and rng.random() < 0.8:
+        # The first two queues pass nothing on, so that an exchange can have both as its targets.
+        if targets and "dead-letters" in self._features and queue not in self.ordinary[:2]:
             queue.dead_letters = self._create_exchange(f"dead-{queue.name}", targets)
             arguments["x-dead-letter-exchange"] = queue.dead_letters.name
             if "at-least-once" in self._features and rng.random() < 0.8:
@@ -139,7 +140,10 @@ class Topology:
 
     def _pick_targets(self, reached: Collection[Queue] = ()) -> list[Queue]:
         targets: list[Queue] = []
-        for queue in self._rng.sample(self.queues, len(self.queues)):
+        candidates = self._rng.sample(self.queues, len(self.queues))
+        if self._rng.random() < 0.6:  # Prefer a target that can reject a message which the other one stores.
+            candidates.sort(key=lambda queue: "x-overflow" not in queue.arguments)
+        for queue in candidates:
             taken = {*reached, *Exchange("", targets).find_paths()}
             if len(targets) < 2 and taken.isdisjoint(Exchange("", [queue]).find_paths()):
                 targets.append(queue)

@@ -31,6 +31,7 @@ POLICIES: list[Arguments] = [
     {"max-length": 4},
     {"retention-bytes": 0},
 ]
+MAX_UNCONFIRMED = 20
 STUCK_GROUP = 0
 """Consumers requeue this group's messages until the other groups are done."""
 LATE_CALL_S = 6.0
@@ -140,11 +141,11 @@ class Workload:
         async def wait(batch: list[Message]) -> None:
             unconfirmed.update((next(tags), message) for message in batch)
             await self._world.until(
-                lambda: client.is_closed or len(unconfirmed) <= max_unconfirmed * self.is_running,
+                lambda: client.is_closed or len(unconfirmed) <= MAX_UNCONFIRMED * self.is_running,
                 "all publishes are acked or nacked",
             )
 
-        client.on_confirm, max_unconfirmed = on_confirm, 0 if isinstance(client, MqttClient) else 20
+        client.on_confirm = on_confirm
         return wait
 
     async def _publish(self) -> None:
@@ -177,7 +178,7 @@ class Workload:
         rng = self._rng
         size = rng.choice([9000, 9000, 100_000]) if self._has("large-messages", 0.2) else rng.choice([0, 300])
         if any("x-max-length-bytes" in queue.arguments for queue in route.find_paths()):
-            size = min(size, 9000)  # A message that never fits would be retried forever.
+            size = min(size, 300)  # A message that never fits would be retried forever.
         message = self._create_message(route, channel, size)
         message.priority, message.group = rng.choice([0, 0, 3, 9]), rng.randrange(4)
         message.delay_ms = rng.choice([20, 700]) if self._has("delays", 0.7) else 0
@@ -194,22 +195,27 @@ class Workload:
     async def _run_device(self, name: str) -> None:
         """Connect with a retained will, replace it with a retained status, and lose the connection."""
         client, channel, route = await self._connect(MqttClient), next(self._channels), self._topology.topic
-        wait_for_confirms, will = self._track_confirms(client), self._create_message(route, None)
-        self.statuses[name] = None
+        will, statuses = self._create_message(route, None), list[Message]()
+
+        def publish_status() -> None:
+            statuses.append(self._create_message(route, channel))
+            if not client.is_closed:
+                client.publish_to(route.name, f"status/{name}", statuses[-1].body, {}, 0)
+
+        def on_confirm(tag: int, multiple: bool, is_ack: bool) -> None:
+            if is_ack:
+                statuses[-1].confirmed, self.statuses[name] = self._loop.now, statuses[-1]
+            else:
+                self._loop.call_later(0.5, publish_status)
+
+        client.on_confirm, self.statuses[name] = on_confirm, None
         await client.log_in(name, Will(f"status/{name}", will.body, 1, 0, is_retained=True))
-        leave_at = self._loop.now + self._rng.uniform(0, 3)
-        while (
-            self.is_consuming and not client.is_closed and not (self.is_running and self._loop.now > leave_at)
-        ):
-            if self.statuses[name] is None:
-                status = self._create_message(route, channel)
-                client.publish_to(route.name, f"status/{name}", status.body, {}, 0)
-                await wait_for_confirms([status])
-                self.statuses[name] = status if status.confirmed < inf else None
+        publish_status()
+        await asyncio.sleep(self._rng.uniform(0.1, 2))
+        while self.is_consuming and not client.is_closed and not self.is_running:
             await asyncio.sleep(0.2)
-        self.statuses[name] = None
         client.close()
-        will.confirmed = self._loop.now
+        will.confirmed, self.statuses[name] = self._loop.now, None
 
     async def read_status(self, name: str) -> Message:
         """Return the retained message of a device."""
