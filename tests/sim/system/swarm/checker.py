@@ -216,12 +216,12 @@ class Checker:
         ttls = self._list_limits(queue, "message-ttl", message.sent, end)
         if message.ttl_ms < inf and not any(item.name.startswith("dead-") for item in message.paths[queue]):
             ttls.append((message.ttl_ms, end))
-        last = self.histories[queue.name].samples[-1].time if by == inf else by
+        now = max(history.samples[-1].time for history in self.histories.values())
         return (
             any(
                 limit < failures for limit, _ in self._list_limits(queue, "delivery-limit", message.sent, end)
             )
-            or any(ttl <= (min(until, last) - message.sent + CLOCK_ERROR_S) * 1000 for ttl, until in ttls)
+            or any(ttl <= (min(until, now) - message.sent + CLOCK_ERROR_S) * 1000 for ttl, until in ttls)
             or self._may_overflow(message, queue, is_rejected=False)
         ) and not queue.is_stream
 
