@@ -34,6 +34,7 @@ _PROMOTE: Final = Struct(">BQ??")
 _OMITTED_KINDS: Final = (entries.MOVE, entries.JOURNAL, entries.CLOSE, entries.COPIES)
 """The standby learns of a deletion from the definitions. Its queues may lack a copy that the primary has."""
 _SITE_KINDS: Final = (entries.LOST, entries.REPLICATED, entries.GAP, entries.BASE, entries.PROMOTE)
+"""These entries have a meaning only in the log of their own site."""
 
 
 class Cursor(NamedTuple):
