@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import ctypes
 import logging
-import os
 import subprocess
 import sys
 import tempfile
@@ -13,7 +11,7 @@ from pathlib import Path
 
 from django.conf import settings
 
-from tests.sim.system.__main__ import ADDR_NO_RANDOMIZE, find_disk_folder, simulate_machine
+from tests.sim.system.__main__ import find_disk_folder, fix_set_order, simulate_machine
 
 COMMAND = (sys.executable, "-m", "tests.sim.archive")
 
@@ -73,9 +71,5 @@ def run_seed(seed: int, seconds: float, log: bool, bug: str) -> int:
 
 
 if __name__ == "__main__":
-    if os.environ.get("PYTHONHASHSEED") != "0":
-        # Set order depends on addresses and hashes, and the same seed must give the same run.
-        ctypes.CDLL(None).personality(ADDR_NO_RANDOMIZE)
-        os.environ["PYTHONHASHSEED"] = "0"
-        os.execv(sys.executable, [*COMMAND, *sys.argv[1:]])  # noqa: S606  # this program once more
+    fix_set_order("tests.sim.archive")
     sys.exit(main())

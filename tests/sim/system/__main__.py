@@ -24,9 +24,10 @@ from tests.sim.system.seeds import RunSeed, run_seeds
 from tests.sim.system.thresholds import set_thresholds
 
 ADDR_NO_RANDOMIZE = 0x0040000
-COMMAND = (sys.executable, "-m", "tests.sim.system")
 TMPFS_DIR = Path("/dev/shm")  # noqa: S108  # a folder of our own is made there
 """Simulated disks are files in tmpfs, so that real disk latency has no effect."""
+
+Machine = tuple[Loop, Network, random.Random]
 
 
 def main() -> int:
@@ -54,12 +55,11 @@ def main() -> int:
     parser.add_argument("--print-history", action="store_true", help="print the complete history")
     parser.add_argument("--round-trip-ms", type=float, help="between the sites; default: chosen by the seed")
     options = parser.parse_args()
-    loop, network, rng = simulate_machine(options.seed, options.log, options.bug)
     run = {"swarm": run_swarm, "sites": run_sites}.get(options.workload, run_scenarios)
-    return run(parser, options, loop, network, rng)
+    return run(parser, options, simulate_machine(options.seed, options.log, options.bug))
 
 
-def simulate_machine(seed: int, log: bool, bug: str) -> tuple[Loop, Network, random.Random]:
+def simulate_machine(seed: int, log: bool, bug: str) -> Machine:
     """Replace time, randomness, threads and disks in this process. Call this before importing the engine."""
     # Garbage collection would run finalizers at times that depend on the build and on earlier allocations.
     gc.disable()
@@ -87,7 +87,7 @@ def find_disk_folder() -> Path | None:
     return TMPFS_DIR if TMPFS_DIR.is_dir() and shutil.disk_usage(TMPFS_DIR).free > 1 << 30 else None
 
 
-def run_series(options: argparse.Namespace, rng: random.Random, run_seed: RunSeed) -> int:
+def run_series(options: argparse.Namespace, machine: Machine, run_seed: RunSeed) -> int:
     """Run each seed with its thresholds, and return the exit status."""
 
     def run_with_thresholds(seed: int, home: Path) -> Iterable[str]:
@@ -96,16 +96,10 @@ def run_series(options: argparse.Namespace, rng: random.Random, run_seed: RunSee
         return run_seed(seed, home)
 
     seeds = range(options.seed, options.seed + options.seeds)
-    return run_seeds(seeds, run_with_thresholds, rng, find_disk_folder(), options.jobs)
+    return run_seeds(seeds, run_with_thresholds, machine[2], find_disk_folder(), options.jobs)
 
 
-def run_scenarios(
-    parser: argparse.ArgumentParser,
-    options: argparse.Namespace,
-    loop: Loop,
-    network: Network,
-    rng: random.Random,
-) -> int:
+def run_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
     from tests.sim.system.history import runner as history
     from tests.sim.system.history.nemesis import SCENARIOS
     from tests.sim.system.mqtt import runner as mqtt
@@ -121,32 +115,20 @@ def run_scenarios(
             f"this run needs at least {required_nodes} nodes, not {options.nodes}; leave out --nodes"
         )
     settings = history.Options(options.nodes, options.scenario, options.only, options.print_history)
-    return run_series(options, rng, partial(run_workload, loop, network, rng, settings))
+    return run_series(options, machine, partial(run_workload, *machine, settings))
 
 
-def run_sites(
-    parser: argparse.ArgumentParser,
-    options: argparse.Namespace,
-    loop: Loop,
-    network: Network,
-    rng: random.Random,
-) -> int:
+def run_sites(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
     from tests.sim.system.sites import runner
     from tests.sim.system.sites.scenarios import SCENARIOS
 
     if options.scenario not in (None, *SCENARIOS):
         parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(SCENARIOS)}")
     settings = runner.Options(options.nodes, options.scenario, options.round_trip_ms, options.print_history)
-    return run_series(options, rng, partial(runner.run_seed, loop, network, rng, settings))
+    return run_series(options, machine, partial(runner.run_seed, *machine, settings))
 
 
-def run_swarm(
-    parser: argparse.ArgumentParser,
-    options: argparse.Namespace,
-    loop: Loop,
-    network: Network,
-    rng: random.Random,
-) -> int:
+def run_swarm(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
     from tests.sim.system.swarm.runner import Run, describe_coverage
     from tests.sim.system.swarm.topology import FEATURES, draw_features
     from tests.sim.system.world import World
@@ -158,25 +140,29 @@ def run_swarm(
     removed = FEATURES if "all" in options.without else options.without
 
     def run_seed(seed: int, home: Path) -> list[str]:
-        node_count = rng.choice([1, 3])
-        world = World(loop, network, rng, home, options.seconds, options.nodes or node_count)
+        node_count = machine[2].choice([1, 3])
+        world = World(*machine, home, options.seconds, options.nodes or node_count)
         run = Run(world, draw_features(seed) - {*removed} | {*options.added}, options.scenario)
         violated, used = run.execute(seed, prints_history=options.print_history)
         print(*used, file=coverage, flush=True)
         return violated
 
     with tempfile.TemporaryFile("a+") as coverage:  # The seeds run in child processes.
-        status = run_series(options, rng, run_seed)
+        status = run_series(options, machine, run_seed)
         coverage.seek(0)
         if options.seeds > 1:
             print(describe_coverage([line.split() for line in coverage]))
     return status
 
 
-if __name__ == "__main__":
+def fix_set_order(module: str) -> None:
+    """Run ``module`` again in this process if necessary, because set order depends on addresses and hashes."""
     if os.environ.get("PYTHONHASHSEED") != "0":
-        # Set order depends on addresses and hashes, and the same seed must give the same run.
         ctypes.CDLL(None).personality(ADDR_NO_RANDOMIZE)
         os.environ["PYTHONHASHSEED"] = "0"
-        os.execv(sys.executable, [*COMMAND, *sys.argv[1:]])  # noqa: S606  # this program once more
+        os.execv(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]])  # noqa: S606  # this program
+
+
+if __name__ == "__main__":
+    fix_set_order("tests.sim.system")
     sys.exit(main())

@@ -143,16 +143,9 @@ class Client(asyncio.Protocol):
         """basic.publish to the default exchange, persistent."""
         self._write(publish(queue, struct.pack(">HBB", 0x1800, 2, priority), body))
 
-    def publish_to(
-        self,
-        exchange: str,
-        key: str,
-        body: bytes,
-        headers: Arguments,
-        priority: int,
-        ttl_ms: int | None = None,
-    ) -> None:
-        """basic.publish to any exchange, persistent."""
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
+        """basic.publish to any exchange, persistent. The header ``expiration`` also sets that property."""
+        ttl_ms = headers.get("expiration")
         flags, expiration = (b"\x38\x00", b"") if ttl_ms is None else (b"\x39\x00", short(str(ttl_ms)))
         properties = flags + encode_table(headers) + bytes((2, priority)) + expiration
         self._write(publish_head(exchange, key, properties, len(body)) + body_frames(body))

@@ -30,19 +30,11 @@ class StompClient(Client):
     async def confirm(self) -> None:
         """Do nothing, because every message asks for a receipt."""
 
-    def publish_to(
-        self,
-        exchange: str,
-        key: str,
-        body: bytes,
-        headers: Arguments,
-        priority: int,
-        ttl_ms: int | None = None,
-    ) -> None:
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
         self._publish_count += 1
         destination = f"/exchange/{exchange}/{key}" if exchange else f"/amq/queue/{key}"
         headers = headers | {"destination": destination, "priority": priority, "receipt": self._publish_count}
-        self._send("SEND", headers | ({} if ttl_ms is None else {"expiration": ttl_ms}), body)
+        self._send("SEND", headers, body)
 
     async def consume(self, queue: str, prefetch: int, arguments: Arguments | None = None) -> None:
         headers: Arguments = {"id": 0, "destination": f"/amq/queue/{queue}", "ack": "client-individual"}
@@ -75,9 +67,7 @@ class StompClient(Client):
 class MqttClient(Client):
     """Uses QoS 1, and retains its messages to the topics below ``status``."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._publish_count = 0
+    _publish_count = 0
 
     async def _open(self) -> None:
         """Leave that to ``log_in``."""
@@ -86,15 +76,7 @@ class MqttClient(Client):
         self._write(CODEC.connect(client_id, not is_persistent, SESSION_EXPIRY_S * is_persistent, 20, will))
         await self._expect(REPLY)
 
-    def publish_to(
-        self,
-        exchange: str,
-        key: str,
-        body: bytes,
-        headers: Arguments,
-        priority: int,
-        ttl_ms: int | None = None,
-    ) -> None:
+    def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:
         self._publish_count += 1
         self._write(CODEC.publish(key, body, 1, self._publish_count, key.startswith("status/"), False))
 

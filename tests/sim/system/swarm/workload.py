@@ -116,6 +116,9 @@ class Workload:
     def _has(self, feature: str, probability: float) -> bool:
         return feature in self._features and self._rng.random() < probability
 
+    def _should_stay(self, leave_at: float) -> bool:
+        return self.is_consuming and not (self.is_running and self._loop.now > leave_at)
+
     # Publishers
 
     def _create_message(self, route: Exchange, channel: int | None, size: int = 0) -> Message:
@@ -186,10 +189,10 @@ class Workload:
             message.twin, previous.twin = previous, message
         headers: Arguments = {"group": message.group, "x-delay": message.delay_ms}
         headers["x-deduplication-header"] = str((message.twin or message).id)
-        ttl_ms = rng.choice([0, 100, 1500]) if self._has("message-ttl", 0.3) else None
-        message.ttl_ms = inf if ttl_ms is None else ttl_ms
+        if self._has("message-ttl", 0.3):
+            message.ttl_ms = headers["expiration"] = rng.choice([0, 100, 1500])
         key = "data" if route.name else route.targets[0].name
-        client.publish_to(route.name, key, message.body, headers, message.priority, ttl_ms)
+        client.publish_to(route.name, key, message.body, headers, message.priority)
         return message
 
     async def _run_device(self, name: str) -> None:
@@ -211,9 +214,9 @@ class Workload:
         client.on_confirm, self.statuses[name] = on_confirm, None
         await client.log_in(name, Will(f"status/{name}", will.body, 1, 0, is_retained=True))
         publish_status()
-        await asyncio.sleep(self._rng.uniform(0.1, 2))
-        while self.is_consuming and not client.is_closed and not self.is_running:
-            await asyncio.sleep(0.2)
+        leave_at = self._loop.now + self._rng.uniform(0.1, 2)
+        while self._should_stay(leave_at) and not client.is_closed:
+            await asyncio.sleep(0.1)
         client.close()
         will.confirmed, self.statuses[name] = self._loop.now, None
 
@@ -249,7 +252,7 @@ class Workload:
         try:
             is_polling = await self._subscribe(client, queue)
             leave_at = self._loop.now + rng.uniform(0, 6)
-            while self.is_consuming and not (self.is_running and self._loop.now > leave_at):
+            while self._should_stay(leave_at):
                 await asyncio.sleep(rng.uniform(0, 2 * pause_s) if self.is_running else 0.05)
                 client.check_open()
                 while is_polling and len(unacked) < 5 and (delivery := await client.get(queue.name)):
