@@ -15,7 +15,7 @@ simulate = partial(run_module, "tests.sim.system")
 
 @pytest.mark.parametrize("options", ["", pytest.param("--usual-thresholds", marks=pytest.mark.extended)])
 def test_combined_features_neither_lose_nor_multiply_messages(options: str) -> None:
-    assert "pairs of features covered" in simulate("--seeds", "3", *options.split())
+    assert "feature pairs covered" in simulate("--seeds", "3", *options.split())
 
 
 @pytest.mark.parametrize(

@@ -57,23 +57,13 @@ class FaultInjector:
     Some faults aim at one of ``queues``. Only the faults that ``features`` names are used.
     """
 
-    def __init__(
-        self,
-        world: World,
-        queues: Sequence[str],
-        features: Collection[str],
-        history: list[Period],
-        damage_disks: Callable[[str], Awaitable[None]],
-    ) -> None:
-        self._world = world
-        self._loop = world.loop
-        self._network = world.network
-        self._names = world.names
-        self._rng = world.rng
-        self._queues = queues
+    def __init__(self, world: World, queues: Sequence[str], features: Collection[str]) -> None:
+        self._world, self._loop, self._network, self._rng = world, world.loop, world.network, world.rng
+        self._names, self._queues = world.names, queues
         self._features = {*features} & {*(FAULTS if len(world.names) > 1 else SINGLE_NODE_FAULTS)}
-        self._history = history
-        self._disk_damage = damage_disks
+        self.history: list[Period] = []
+        self.external: dict[str, Callable[[str], Awaitable[None]]] = {}
+        """The faults that other classes implement."""
 
     async def inject_until(self, end: float) -> None:
         """Inject faults until the virtual time ``end``, and each enabled one at least once."""
@@ -90,8 +80,8 @@ class FaultInjector:
             if number >= len(enabled) and (self._loop.now > end or "disk-damage" in enabled):
                 return
             period, name = Period(fault, self._loop.now), self._rng.choice(self._names)
-            self._history.append(period)
-            await getattr(self, f"_{period.name.replace('-', '_')}")(name)
+            self.history.append(period)
+            await (self.external.get(fault) or getattr(self, f"_{fault.replace('-', '_')}"))(name)
             period.end = self._loop.now
             await asyncio.sleep(self._rng.choice([0.05, 0.5, 1.5]))
 
@@ -177,9 +167,8 @@ class FaultInjector:
         """Let a node fall behind the compacted logs, then slow its disk while it receives snapshots."""
         self._isolate(name, 2)
         await asyncio.sleep(self._rng.uniform(1, 2.5))
-        self._world.processes[
-            name
-        ].sync_duration_s = 0.7  # delays the snapshot's offer, transfer and installation
+        # This delays the snapshot's offer, transfer and installation.
+        self._world.processes[name].sync_duration_s = 0.7
         self._network.heal()
         await asyncio.sleep(4)
         self._world.processes[name].sync_duration_s = SYNC_DURATION_S

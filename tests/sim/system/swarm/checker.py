@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from tests.sim.system.clients import Arguments
 from tests.sim.system.faults import Period
-from tests.sim.system.swarm.topology import BREAKER_BACKOFF_MS, BREAKER_WINDOW, Exchange, Queue
+from tests.sim.system.swarm.topology import BREAKER_WINDOW, Exchange, Queue
 
 CLOCK_ERROR_S = 0.05
 """How much the nodes' clocks may disagree about the age of a message."""
@@ -52,9 +52,7 @@ class Message:
         return len(path) - 1 + any(exchange.is_delayed and self.delay_ms for exchange in path)
 
     def __str__(self) -> str:
-        return (
-            f"#{self.id} (to '{self.route.name}', sent at {self.sent:.3f}, confirmed at {self.confirmed:.3f})"
-        )
+        return f"#{self.id} (to '{self.route.name}', sent {self.sent:.3f}, confirmed {self.confirmed:.3f})"
 
 
 @dataclass
@@ -100,25 +98,18 @@ class QueueHistory:
 
 
 class Checker:
-    def __init__(self) -> None:
+    def __init__(self, faults: list[Period]) -> None:
         self.messages: list[Message] = []
         self.histories: defaultdict[str, QueueHistory] = defaultdict(QueueHistory)
         """By the name of the queue or the delayed exchange."""
         self.failing_until = inf
         """Until then, the consumers of a queue with a circuit breaker reject every message."""
-        self.faults: list[Period] = []
+        self.faults = faults
 
     def check(self, queues: list[Queue]) -> Iterator[Finding]:
-        yield from self.find_losses()
+        """Check the properties that hold at any time. ``find_losses`` needs empty queues."""
         for queue in queues:
-            history = self.histories[queue.name]
-            lost = [
-                m for m in history.destroyed if m.confirmed < inf and m.channel and not m.count_hops(queue)
-            ]
-            count = sum(not self._may_be_gone(message, queue) for message in lost)
-            if count > (history.reported_losses or 0) and not queue.forwards:
-                yield "lost", f"{queue.name} has not reported the loss of {count} messages"
-            for message, deliveries in history.by_message.items():
+            for message, deliveries in self.histories[queue.name].by_message.items():
                 yield from self._check_copies(message, queue, deliveries)
             yield from self._check_order(queue)
             yield from self._check_gate(queue)
@@ -144,6 +135,10 @@ class Checker:
     def _get_deliveries(self, message: Message, queue: Queue) -> list[Delivery]:
         return self.histories[queue.name].by_message.get(message, [])
 
+    def _list_direct(self, queue: Queue) -> list[Message]:
+        """Return the messages that a client has published straight to ``queue``."""
+        return [m for m in self.messages if queue in m.paths and m.channel and not m.count_hops(queue)]
+
     def _count_faults(self, start: float, end: float) -> int:
         faults = [fault for fault in self.faults if fault.name not in ("memory-alarm", "set-clock")]
         return sum(fault.start <= end and start <= fault.end + RECOVERY_S for fault in faults)
@@ -155,13 +150,12 @@ class Checker:
         time = inf if message.channel is None else message.confirmed
         for exchange, following in pairwise([*message.paths[queue], None]):
             source = self._find_source(message, following) if following else queue
-            if source.arguments.get("x-overflow") == "reject-publish-dlx" and following:
+            if source.dead_letters_overflow and following:
                 return inf  # The source forwards a rejected message without storing it.
             for name in [exchange.name] * exchange.is_delayed + [source.name]:
-                history = self.histories[name]
-                samples = (
-                    history.samples if history.reported_losses is None else []
-                )  # Positions have changed.
+                if self.histories[name].reported_losses is not None:
+                    return inf  # A salvage has changed the positions.
+                samples = self.histories[name].samples
                 later = samples[bisect_left(samples, (time,)) :]
                 time = next((item.time for item in later if item.floor >= later[0].next_position), inf)
         return time
@@ -187,19 +181,11 @@ class Checker:
         samples, end = self.histories[queue.name].samples, self._find_exit_time(message, queue)
         for key in ("max-length", "max-length-bytes"):
             for limit, until in self._list_limits(queue, key, message.sent, end):
-                length = is_rejected + max(
-                    (
-                        before.messages + after.next_position - before.next_position
-                        for before, after in pairwise(samples)
-                        if before.time <= until and message.sent <= after.time
-                    ),
-                    default=0,
-                )
-                sizes = (len(m.body) for m in self.messages if queue in m.paths and m.sent <= until)
-                if (
-                    length * (1 if key == "max-length" else max(sizes) + is_rejected * MAX_HEADER_BYTES)
-                    > limit
-                ):
+                steps = [(a, b) for a, b in pairwise(samples) if a.time <= until and message.sent <= b.time]
+                length = max((a.messages + b.next_position - a.next_position for a, b in steps), default=0)
+                size = max(len(m.body) for m in self.messages if queue in m.paths)
+                weight = 1 if key == "max-length" else size + is_rejected * MAX_HEADER_BYTES
+                if (length + is_rejected) * weight > limit:
                     return True
         return False
 
@@ -217,10 +203,9 @@ class Checker:
         if message.ttl_ms < inf and not any(item.name.startswith("dead-") for item in message.paths[queue]):
             ttls.append((message.ttl_ms, end))
         now = max(history.samples[-1].time for history in self.histories.values())
+        limits = self._list_limits(queue, "delivery-limit", message.sent, end)
         return (
-            any(
-                limit < failures for limit, _ in self._list_limits(queue, "delivery-limit", message.sent, end)
-            )
+            any(limit < failures for limit, _ in limits)
             or any(ttl <= (min(until, now) - message.sent + CLOCK_ERROR_S) * 1000 for ttl, until in ttls)
             or self._may_overflow(message, queue, is_rejected=False)
         ) and not queue.is_stream
@@ -238,23 +223,22 @@ class Checker:
     # Property 1: no confirmed message is lost
 
     def find_losses(self) -> Iterator[Finding]:
-        for message in self.messages:
-            if message.confirmed < inf and (
-                queue := self._find_loss_behind(message, message.route, may_reject=message.channel is None)
-            ):
+        for message in [message for message in self.messages if message.confirmed < inf]:
+            if queue := self._find_loss_behind(message, message.route, may_reject=message.channel is None):
                 yield "lost", f"{message} is missing in {queue.name}: {self._get_deliveries(message, queue)}"
+        for queue in {queue: None for message in self.messages for queue in message.route.targets}:
+            destroyed = self.histories[queue.name].destroyed.intersection(self._list_direct(queue))
+            count = sum(m.confirmed < inf and not self._may_be_gone(m, queue) for m in destroyed)
+            if count > (self.histories[queue.name].reported_losses or 0) and not queue.forwards:
+                yield "lost", f"{queue.name} has not reported the loss of {count} messages"
 
-    def _find_loss_behind(self, message: Message, exchange: Exchange, *, may_reject: bool) -> Queue | None:
+    def _find_loss_behind(self, message: Message, exchange: Exchange, may_reject: bool) -> Queue | None:
         """Return a queue that has lost the message after ``exchange`` routed it."""
         for queue in () if self._is_destroyed(message, exchange.name) else exchange.targets:
-            is_deduplicated = message.twin is not None and "x-message-deduplication" in queue.arguments
-            losses = [
-                self._find_loss(item, queue)
-                for item in (message, message.twin)[: 1 + is_deduplicated]
-                if item
-            ]
+            twin = message.twin if "x-message-deduplication" in queue.arguments else None
+            losses = [self._find_loss(item, queue) for item in (message, twin) if item]
             # A queue that dead-letters a rejected message does so without retries, and is not asked again.
-            is_final = may_reject or queue.arguments.get("x-overflow") == "reject-publish-dlx"
+            is_final = may_reject or queue.dead_letters_overflow
             is_final &= exchange is not message.route or message.count_hops(queue) > 0 or not message.channel
             if all(losses) and not (is_final and self._may_overflow(message, queue, is_rejected=True)):
                 return losses[0]
@@ -262,17 +246,14 @@ class Checker:
 
     def _find_loss(self, message: Message, queue: Queue) -> Queue | None:
         """Return None if the message is accounted for in ``queue`` and behind it, or else where it is missing."""
-        if any(item.reply == "ack" for item in self._get_deliveries(message, queue)):
-            return None
-        if self._is_destroyed(message, queue.name):
+        is_acked = any(item.reply == "ack" for item in self._get_deliveries(message, queue))
+        if is_acked or self._is_destroyed(message, queue.name):
             return None
         loss = self._find_loss_behind(message, queue.forwards, may_reject=False) if queue.forwards else queue
         if loss is None or not self._may_remove(message, queue):
             return loss
         may_reject = "x-dead-letter-strategy" not in queue.arguments
-        return queue.dead_letters and self._find_loss_behind(
-            message, queue.dead_letters, may_reject=may_reject
-        )
+        return queue.dead_letters and self._find_loss_behind(message, queue.dead_letters, may_reject)
 
     # Property 2: only faults cause copies
 
@@ -281,21 +262,23 @@ class Checker:
         if queue not in message.paths or message.is_rolled_back:
             yield "copies", f"{subject} was rolled back or not routed there"
             return
-        for exchange in message.paths[queue][1:]:
+        expected = 1
+        for previous, exchange in pairwise(message.paths[queue]):
             source = self._find_source(message, exchange)
-            is_dead_letter = exchange is source.dead_letters
-            is_rejected = source.arguments.get("x-overflow") == "reject-publish-dlx" and self._may_overflow(
+            is_rejected = source.dead_letters_overflow and self._may_overflow(
                 message, source, is_rejected=True
             )
-            if is_dead_letter and not is_rejected and not self._may_remove(message, source):
+            if exchange is source.dead_letters and not (is_rejected or self._may_remove(message, source)):
                 yield "lost", f"{subject} was dead-lettered by {source.name} without a reason"
+            # A shovel retries a message whose first attempt the queue has rejected and dead-lettered.
+            expected += is_rejected and exchange is source.dead_letters and previous.name == "from-shovel"
         hops, faults = message.count_hops(queue), self._count_faults(message.sent, deliveries[-1].time)
         copies = 1 + sum(not item.is_redelivered for item in deliveries[1:])
         acks = sum(item.reply == "ack" for item in deliveries)
         # Each fault can repeat each step of the way, and lose an ack. So can a consumer that crashes.
-        if copies > 1 + hops * faults:
+        if copies > expected + hops * faults:
             yield "copies", f"{subject} has {copies} unmarked copies after {faults} faults"
-        elif acks > 1 + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
+        elif acks > expected + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
             yield "copies", f"{subject} was acknowledged {acks} times after {faults} faults"
         has_keys = "x-cache-size" in queue.arguments and self.histories[queue.name].reported_losses is None
         if has_keys and message.twin and self._get_deliveries(message.twin, queue):
@@ -307,9 +290,9 @@ class Checker:
     # Order and gates
 
     def _check_order(self, queue: Queue) -> Iterator[Finding]:
-        """Check the messages that a channel has published straight to the queue."""
         is_grouped = "x-group-header" in queue.arguments
-        direct = [m for m in self.messages if queue in m.paths and m.channel and not m.count_hops(queue)]
+        has_priorities = "x-max-priority" in queue.arguments or "x-queue-type" in queue.arguments
+        direct = self._list_direct(queue)
         newest: dict[tuple[int | None, ...], int] = {}
         for item in self.histories[queue.name].deliveries:
             message, subject = item.message, f"{item.message} in {queue.name} arrived at {item.time:.3f}"
@@ -318,7 +301,11 @@ class Checker:
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
             consumer = item.channel if is_in_group or queue.consumer_count > 1 else None
-            lane = (consumer, message.channel, message.group if is_grouped else message.priority)
+            lane = (
+                consumer,
+                message.channel,
+                message.group if is_grouped else message.priority * has_priorities,
+            )
             if message.id < newest.get(lane, 0):
                 yield "order", f"{subject}, after #{newest[lane]}"
             newest[lane] = message.id
@@ -331,17 +318,14 @@ class Checker:
         """Return how many confirmed messages went straight to ``queue`` after its last limit on retention."""
         limits = self._list_limits(queue, "retention-bytes", 0, inf)
         start = max((until for _, until in limits), default=0)
-        direct = [m for m in self.messages if queue in m.paths and not m.count_hops(queue) and not m.twin]
-        return sum(m.sent > start and m.confirmed < inf and m.channel is not None for m in direct)
+        return sum(m.sent > start and m.confirmed < inf and not m.twin for m in self._list_direct(queue))
 
     def _check_gate(self, queue: Queue) -> Iterator[Finding]:
         history = self.histories[queue.name]
 
         def list_arrivals(start: float, end: float) -> list[float]:
             """Return the deliveries before ``end`` of the messages that were sent after ``start``."""
-            return [
-                item.time for item in history.deliveries if start <= item.message.sent and item.time < end
-            ]
+            return [d.time for d in history.deliveries if start <= d.message.sent and d.time < end]
 
         for pause in history.pauses:
             if leaked := list_arrivals(pause.start, pause.end):
@@ -350,10 +334,7 @@ class Checker:
             for start in sorted({message.sent for message in history.by_message}):
                 for count, time in enumerate(list_arrivals(start, inf), 1):
                     if count > 1 + 1.05 * rate * (time - start + 0.1):
-                        yield (
-                            "gate",
-                            f"{queue.name} delivered {count} messages from {start:.3f} to {time:.3f}",
-                        )
+                        yield "gate", f"{queue.name} delivered {count} from {start:.3f} to {time:.3f}"
         if "x-breaker-threshold" in queue.arguments:
             end = self.failing_until
             opened = next((sample.time for sample in history.samples if sample.has_tripped), inf)
@@ -363,5 +344,7 @@ class Checker:
             if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
                 yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
             probes = len(list_arrivals(opened, end))
-            if probes and probes > 1 + faults + 1050 * (end - opened) / BREAKER_BACKOFF_MS:
+            if probes and probes > 1 + faults + 1050 * (end - opened) / int(
+                queue.arguments["x-breaker-backoff"]
+            ):
                 yield "gate", f"the open breaker of {queue.name} delivered {probes} messages"

@@ -149,8 +149,10 @@ class DiskDamage:
             case Scenario.SETTLED:
                 self._flip_every_copy(everything, self._is_settled)
             case Scenario.DESTROYED:
-                # The model does not describe a loss in MQTT's queues.
-                spared = {group for group, info in self._queues.items() if info.name.startswith("mqtt-")}
+                # The model does not describe a loss in MQTT's queues or in a stream.
+                spared = {
+                    group for group, info in self._queues.items() if info.name.startswith(("mqtt", "stream"))
+                }
                 self._destroy([r for r in everything if r.header.group not in spared], not spared)
         for name, log in records.items():
             if self._rng.random() < 0.4:

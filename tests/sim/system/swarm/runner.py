@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import combinations
 from math import inf
@@ -29,6 +29,7 @@ SAMPLE_INTERVAL_S = 0.1
 WAIT_TIMEOUT_S = 45.0
 LATE_WILL_S = 15
 """A will can be due this long after its connection has ended, if the connection's node was cut off."""
+RELEASES_HISTORY = ("disk-damage", "lose-disk", "move", "full-disk", "drain-on-full-disks", "memory-alarm")
 MAX_IDLE_QUEUE_BYTES = 4096
 """The accounted memory of an empty queue, without its deduplication keys."""
 
@@ -44,10 +45,11 @@ class Run:
         world.wait_timeout_s = WAIT_TIMEOUT_S
         self._world, self._features = world, features
         self._topology = topology = Topology(features, world.rng)
-        self._checker = checker = Checker()
-        self._damage = DiskDamage(world, checker, scenario)
-        names = [queue.name for queue in topology.ordinary]
-        self._injector = FaultInjector(world, names, features, checker.faults, self._damage.strike)
+        self._queues = [*dict.fromkeys(topology.queues + topology.topic.targets)]
+        self._injector = FaultInjector(world, [queue.name for queue in topology.ordinary], features)
+        self._checker = Checker(self._injector.history)
+        self._damage = DiskDamage(world, self._checker, scenario)
+        self._injector.external["disk-damage"] = self._damage.strike
         self._workload = Workload(world, features, topology, self._checker)
         self._findings: list[Finding] = []
         self._backlogs: dict[str, int | None] = {}
@@ -65,6 +67,7 @@ class Run:
             is_expected = isinstance(error, Violation) and not error.__cause__
             text = str(error) if is_expected else "".join(traceback.format_exception(error, limit=-6))
             self._findings.append(("drain", f"{text}; backlogs: {self._backlogs}"))
+        self._findings += checker.check(self._queues)
         used = self._features - {*FAULTS} | {fault.name for fault in checker.faults if fault.name in FAULTS}
         is_damaged = "disk-damage" in used
         self._findings += [("errors", e) for e in world.errors.messages if "Traceback" in e or not is_damaged]
@@ -83,9 +86,7 @@ class Run:
             lines += map(str, checker.faults)
         if prints_history:
             lines += [*world.notes, *map(str, checker.messages)]
-            lines += [
-                f"{name}: {item}" for name, queue in checker.histories.items() for item in queue.deliveries
-            ]
+            lines += [f"{name}: {item}" for name, log in checker.histories.items() for item in log.deliveries]
         print("".join(f"  {line}\n" for line in lines), end="")
         return list(firsts), used
 
@@ -103,39 +104,27 @@ class Run:
         workload.is_running, self._checker.failing_until = False, world.loop.now
         await asyncio.gather(*workload.producers)
         await self._drain()
-        self._findings += self._checker.check(
-            [*dict.fromkeys(self._topology.queues + self._topology.topic.targets)]
-        )
+        self._findings += self._checker.find_losses()
         for name, status in workload.statuses.items():
             if status and (retained := await workload.read_status(name)).channel is None:
                 self._findings.append(("will", f"the will {retained} has replaced {status} of {name}"))
-        if self._findings:
+        if self._findings:  # The remaining checks would cost time, and could only show consequences.
             return
         workload.is_consuming = False
         await asyncio.gather(*workload.consumers)
-        await self._check_history()
-        policy = {"name": "limit", "pattern": "", "definition": {"retention-bytes": 0}}
-        await world.call("set_policy", policy)
+        if self._features.isdisjoint(RELEASES_HISTORY):
+            await self._check_history()
+        await world.call("set_policy", {"name": "all", "pattern": "", "definition": {"retention-bytes": 0}})
         if "shovel" in self._features:
             await world.call("delete_parameter", {"component": "shovel", "name": "shovel"})
         if "streams" in self._features:
             await world.call("delete_queue", {"name": "stream"})
         await world.compare_replicas()
         with suppress(Violation):
-            await world.until(lambda: not self._list_leaks(), "the nodes have released their memory")
-        self._findings += [("drain", leak) for leak in self._list_leaks()]
+            await world.until(lambda: not any(self._find_leaks()), "the memory is released")
+        self._findings += self._find_leaks()
 
     async def _check_history(self) -> None:
-        """Check that no queue has released its history, unless a replica or the disk space was lost."""
-        if {
-            "disk-damage",
-            "lose-disk",
-            "move",
-            "full-disk",
-            "drain-on-full-disks",
-            "memory-alarm",
-        } & self._features:
-            return
         for queue in self._topology.ordinary:
             history: Any = await self._world.call("history", {"name": queue.name, "count": 1})
             if (retained := history["end"] - history["oldest"]) < self._checker.count_retained(queue):
@@ -170,20 +159,15 @@ class Run:
             if message.confirmed < inf and not message.count_hops(queue)
         )
 
-    def _list_leaks(self) -> list[str]:
+    def _find_leaks(self) -> Iterator[Finding]:
         messages, queues = self._checker.messages, self._topology.queues
         key_counts = {queue.name: len(messages) for queue in queues if "x-cache-size" in queue.arguments}
         will_count = sum(message.channel is None for message in messages)
-        return [
-            f"{owner.kind} {owner.name} uses {owner.size} bytes on {name}"
-            for name, node in self._world.nodes.items()
-            for owner in node.shares.memory.get_usage("/").list_owners()
-            if owner.kind not in ("topology", "queue")
-            or (
-                owner.kind == "queue"
-                and owner.size > MAX_IDLE_QUEUE_BYTES + KEY_BYTES * key_counts.get(owner.name, will_count)
-            )
-        ]
+        for name, node in self._world.nodes.items():
+            for owner in node.shares.memory.get_usage("/").list_owners():
+                limit = MAX_IDLE_QUEUE_BYTES + KEY_BYTES * key_counts.get(owner.name, will_count)
+                if owner.kind != "topology" and (owner.kind != "queue" or owner.size > limit):
+                    yield "drain", f"{owner.kind} {owner.name} uses {owner.size} bytes on {name}"
 
     async def _take_samples(self) -> None:
         """Record the state of each queue that has a leader of the latest term."""
@@ -193,11 +177,10 @@ class Run:
             if self._damage.is_metadata_loss_reported():
                 raise MetadataLost
             nodes = [node for name, node in world.nodes.items() if world.processes[name].alive]
-            groups = {
-                info.name: info.group for node in nodes for info in node.service.metadata.state.queues()
-            }
-            groups.pop(RETAINED_QUEUE, None)
-            for name, group in groups.items():
+            queues = (info for node in nodes for info in node.service.metadata.state.queues())
+            for name, group in {
+                info.name: info.group for info in queues if info.name != RETAINED_QUEUE
+            }.items():
                 self._backlogs[name] = None
                 members = [node for node in nodes if node.replication.multi.has(group)]
                 terms = [node.replication.multi.status(group).term for node in members]
@@ -207,10 +190,7 @@ class Run:
                         state, history = replica.state, self._checker.histories[name]
                         counts = state.settled.floor, state.next_position, state.messages
                         history.samples.append(Sample(world.loop.now, *counts, state.gate.breaker_trips > 0))
-                        read = (
-                            sum(item.reply == "ack" for item in history.deliveries) if name == "stream" else 0
-                        )
-                        self._backlogs[name] = state.messages - read
+                        self._backlogs[name] = state.messages - len(history.deliveries) * (name == "stream")
 
 
 def describe_coverage(used_features: list[list[str]]) -> str:
@@ -218,6 +198,4 @@ def describe_coverage(used_features: list[list[str]]) -> str:
     pairs = set(combinations(sorted(FEATURES), 2))
     missing = sorted(pairs.difference(*(combinations(sorted(used), 2) for used in used_features)))
     names = " ".join("+".join(pair) for pair in missing[:40]) + " ..." * (len(missing) > 40)
-    return (
-        f"{len(pairs) - len(missing)} of {len(pairs)} pairs of features covered; missing: {names or 'none'}"
-    )
+    return f"{len(pairs) - len(missing)} of {len(pairs)} feature pairs covered; missing: {names or 'none'}"

@@ -10,7 +10,7 @@ from tests.sim.system.clients import Arguments
 from tests.sim.system.faults import FAULTS
 
 HOUR_MS = 3_600_000
-BREAKER_WINDOW, BREAKER_BACKOFF_MS = 4, 300
+BREAKER_WINDOW = 4
 TOPIC_EXCHANGE = "amq.topic"
 MQTT_SESSION = "subscriber"
 """The client ID of a persistent session, which the model treats as a queue."""
@@ -31,13 +31,7 @@ CONSUMER_FEATURES: dict[str, list[Arguments]] = {
     "delayed-retries": [{"x-delayed-retry-type": "all", "x-delayed-retry-min": 50}],
     "groups": [{"x-group-header": "group"}],
     "single-active": [{"x-single-active-consumer": True}],
-    "breaker": [
-        {
-            "x-breaker-threshold": 50,
-            "x-breaker-window": BREAKER_WINDOW,
-            "x-breaker-backoff": str(BREAKER_BACKOFF_MS),
-        }
-    ],
+    "breaker": [{"x-breaker-threshold": 50, "x-breaker-window": BREAKER_WINDOW, "x-breaker-backoff": "300"}],
 }
 """The arguments that only the queues with consumers get."""
 FEATURES = (
@@ -90,6 +84,10 @@ class Queue:
     @property
     def is_stream(self) -> bool:
         return self.arguments.get("x-queue-type") == "stream"
+
+    @property
+    def dead_letters_overflow(self) -> bool:
+        return self.arguments.get("x-overflow") == "reject-publish-dlx"
 
 
 class Topology:

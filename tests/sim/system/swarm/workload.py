@@ -24,13 +24,7 @@ AnyClient = TypeVar("AnyClient", bound=Client)
 
 PORTS: dict[type[Client], int] = {MqttClient: 1900, StompClient: 2000}
 """The ports of the first node."""
-POLICIES: list[Arguments] = [
-    {"max-length": 1},
-    {"message-ttl": 50},
-    {"delivery-limit": 0},
-    {"max-length": 4},
-    {"retention-bytes": 0},
-]
+POLICIES = [("max-length", 2), ("message-ttl", 50), ("delivery-limit", 0), ("retention-bytes", 0)]
 MAX_UNCONFIRMED = 20
 STUCK_GROUP = 0
 """Consumers requeue this group's messages until the other groups are done."""
@@ -333,14 +327,12 @@ class Workload:
         raise Violation(f"{method} {params} did not succeed before the timeout")
 
     async def _change_policy(self, queue: Queue) -> None:
-        period, policy = Period("policy", self._loop.now), self._rng.choice(POLICIES)
+        period, policy = Period("policy", self._loop.now), Arguments([self._rng.choice(POLICIES)])
         self._checker.histories[queue.name].policies.append((period, policy))
         await self._call("set_policy", {"name": "limit", "pattern": f"^{queue.name}$", "definition": policy})
         # Further entries make it likely that the latest snapshot of the metadata has the policy.
-        for number in range(self._rng.randint(0, 6)):
-            await self._call(
-                "set_policy", {"name": "other", "pattern": "^$", "definition": {"expires": number + 1}}
-            )
+        for ttl in range(self._rng.randint(0, 6)):
+            await self._call("set_policy", {"name": "x", "pattern": "^$", "definition": {"message-ttl": ttl}})
         await asyncio.sleep(self._rng.uniform(0, 1))
         await self._call("delete_policy", {"name": "limit"})
         period.end = self._loop.now
