@@ -118,6 +118,19 @@ def test_a_failing_group_does_not_monopolize_a_consumer() -> None:
     assert queue.delivered() == [2]
 
 
+def test_a_repeatedly_requeued_head_also_yields_to_later_messages() -> None:
+    queue = GroupedQueue()
+    queue.send("a")
+    queue.consume(credit=1)
+    for _ in range(groups.YIELD_AFTER_REQUEUES + 2):
+        assert queue.delivered() == [0]
+        queue.settle(REQUEUE, 0)
+    assert queue.delivered() == [0]
+    queue.send("b")
+    queue.settle(REQUEUE, 0)
+    assert queue.delivered() == [1]
+
+
 def test_the_ack_of_a_replaced_consumer_does_not_release_the_group() -> None:
     queue = GroupedQueue()
     queue.send(*"aa")

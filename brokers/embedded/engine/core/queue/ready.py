@@ -28,6 +28,7 @@ class RequeuedToBack:
         """
 
     def add(self, boundary: int, first: int, end: int) -> None:
+        self.peek()  # Otherwise, the entry of an earlier requeue would apply again, with its old boundary.
         self.positions.add(first, end)
         self._order.append((boundary, first, end))
 
