@@ -168,7 +168,7 @@ class Snapshots:
             # A reader that is new or was away may be behind entries that were released long ago.
             keep_from = min(keep_from, max(self._replication.multi.status(replica.group).first, min(unread)))
         self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
-        replica.snapshot_index = state.applied
+        replica.snapshot_index, replica.has_lower_retention = state.applied, False
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):
             self._queues.schedule_leader(replica)
 

@@ -444,6 +444,7 @@ class Queues:
     def configure(self, group: int, settings: QueueSettings, policies: PolicyNames) -> None:
         """Apply the settings that this node's metadata gives a queue."""
         record = self._records[group]
+        previous = record.settings or settings
         record.settings, record.policies, record.is_outdated = settings, policies, False
         link = self.links.get(group)
         if link is not None:
@@ -451,6 +452,13 @@ class Queues:
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)
+        retains_less = (
+            settings.retention_bytes < previous.retention_bytes or settings.retention < previous.retention
+        )
+        if retains_less and isinstance(replica, DurableReplica):
+            # Only a snapshot releases history, and an idle queue has no other reason for one.
+            replica.has_lower_retention = True
+            self.unsnapshotted.setdefault(group, self._scheduler.now())
         if replica is not None and replica.leader is not None:
             with self.fences.guard(group):
                 replica.leader.limits.configure(settings)

@@ -262,6 +262,8 @@ class DurableReplica(QueueReplica):
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
         self.snapshot_index = state.applied
+        self.has_lower_retention = False
+        """True if the retention was lowered after the last snapshot."""
         self.has_unread_entries = False
         """True if the last snapshot retained entries only for the archiver or a standby."""
         self.logged_bytes = 0
@@ -322,10 +324,11 @@ class DurableReplica(QueueReplica):
         self._notify_waiters()
 
     def wants_snapshot(self, now: float) -> bool:
-        """Return whether there are new entries, or a snapshot may free entries that were retained for a reader."""
+        """Return whether there are new entries, or a snapshot may free entries that were retained until now."""
         return (
             self.state.applied > self.snapshot_index
             or self.has_unread_entries
+            or self.has_lower_retention
             or self.has_only_expired_holds(now)
         )
 
