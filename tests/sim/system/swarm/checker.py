@@ -300,7 +300,7 @@ class Checker:
             if message not in direct or (item.is_redelivered and not is_in_group):
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
-            consumer = item.channel if is_in_group or queue.consumer_count > 1 else None
+            consumer = item.channel if is_in_group or queue.is_shared else None
             lane = (
                 consumer,
                 message.channel,

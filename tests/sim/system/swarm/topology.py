@@ -79,7 +79,8 @@ class Queue:
     dead_letters: Exchange | None = None
     forwards: Exchange | None = None
     """The destination of the shovel or the redrive that empties the queue in place of consumers."""
-    consumer_count: int = 1
+    is_shared: bool = False
+    """True if each node has a slow consumer, so that the leader usually has ready messages."""
 
     @property
     def is_stream(self) -> bool:
@@ -126,7 +127,7 @@ class Topology:
         if is_moved:
             queue.forwards = self._create_exchange(f"from-{queue.name}", self._pick_targets())
         elif "competing-consumers" in self._features:
-            queue.consumer_count = rng.choice([1, 3, 3])
+            queue.is_shared = rng.random() < 0.7
         targets = self._pick_targets(queue.forwards.find_paths() if queue.forwards else ())
         # The first two queues pass nothing on, so that an exchange can have both as its targets.
         if targets and "dead-letters" in self._features and queue not in self.ordinary[:2]:

@@ -82,7 +82,8 @@ class Workload:
             else:
                 # Slow and absent consumers let the queues fill up.
                 pause_s = rng.choice([0.02, 0.2, 0.2, 0.5, inf]) if queue in topology.ordinary else inf
-                consumers += [partial(self._consume, queue, pause_s)] * queue.consumer_count
+                competing = [partial(self._consume, queue, 0.4, node) for node in range(3)]
+                consumers += competing if queue.is_shared else [partial(self._consume, queue, pause_s)]
         if "mqtt" in features:
             consumers.append(partial(self._consume, topology.topic.targets[-1], 0.2))
             consumers += [partial(self._run_device, f"device{number}") for number in range(2)]
@@ -102,9 +103,9 @@ class Workload:
                 self._world.note(f"a client has lost its connection: {error}")
                 await asyncio.sleep(0.3)
 
-    async def _connect(self, protocol: type[AnyClient]) -> AnyClient:
+    async def _connect(self, protocol: type[AnyClient], index: int | None = None) -> AnyClient:
         nodes = self._world.config.nodes
-        index = self._rng.randrange(len(nodes))
+        index = self._rng.randrange(len(nodes)) if index is None else index % len(nodes)
         return await protocol.connect(PORTS[protocol] + index if protocol in PORTS else nodes[index].amqp)
 
     def _has(self, feature: str, probability: float) -> bool:
@@ -226,7 +227,7 @@ class Workload:
 
     # Consumers
 
-    async def _consume(self, queue: Queue, pause_s: float) -> None:
+    async def _consume(self, queue: Queue, pause_s: float, node: int | None = None) -> None:
         rng, history = self._rng, self._checker.histories[queue.name]
         while pause_s == inf and self.is_running:
             await asyncio.sleep(0.2)
@@ -234,7 +235,7 @@ class Workload:
         may_crash = queue.arguments.get("x-delivery-limit", -1) == -1 and "policies" not in self._features
         is_stomp = may_crash and not queue.is_stream and self._has("stomp", 0.4)
         protocol = MqttClient if queue.name == MQTT_SESSION else StompClient if is_stomp else Client
-        client, channel = await self._connect(protocol), next(self._channels)
+        client, channel = await self._connect(protocol, node), next(self._channels)
         unacked: dict[int, Delivery] = {}
 
         def on_message(tag: int, redelivered: bool, body: bytes) -> None:
@@ -245,7 +246,7 @@ class Workload:
         client.on_message = on_message
         try:
             is_polling = await self._subscribe(client, queue)
-            leave_at = self._loop.now + rng.uniform(0, 6)
+            leave_at = self._loop.now + rng.uniform(0, 20 if queue.is_shared else 6)
             while self._should_stay(leave_at):
                 await asyncio.sleep(rng.uniform(0, 2 * pause_s) if self.is_running else 0.05)
                 client.check_open()
@@ -278,7 +279,8 @@ class Workload:
                 await client.declare(queue.name, queue.arguments)
                 if "x-single-active-consumer" not in queue.arguments and self._rng.random() < 0.15:
                     return True
-            await client.consume(queue.name, self._rng.choice([1, 2, 10, 0] if self.is_running else [50]))
+            prefetches = [1, 2] if queue.is_shared else [1, 2, 10, 0]
+            await client.consume(queue.name, self._rng.choice(prefetches) if self.is_running else 50)
         return False
 
     def _settle(self, client: Client, queue: Queue, tag: int, delivery: Delivery) -> None:
