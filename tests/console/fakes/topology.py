@@ -152,7 +152,9 @@ class FakeTopology(Topology):
             )
         return name
 
-    def delete_queue(self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False) -> int:
+    def delete_queue(
+        self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
+    ) -> int:
         queue_info = self._cluster.queue(*queue)
         if if_empty and queue_info.messages:
             raise RequestRejected(f"queue '{queue_info.name}' in vhost '{queue_info.vhost}' is not empty")

@@ -58,10 +58,11 @@ ENABLING_ARGUMENTS: dict[str, object] = {
 
 def list_accepted(name: str) -> list[dict[str, object]]:
     """Return arguments with each extreme value of ``name`` that a declaration accepts."""
-    base = {"x-queue-type": "stream"} if name in STREAM_ARGUMENTS else ENABLING_ARGUMENTS
-    accepted = []
+    base: dict[str, object] = {"x-queue-type": "stream"} if name in STREAM_ARGUMENTS else ENABLING_ARGUMENTS
+    accepted: list[dict[str, object]] = []
     for value in (*NUMBERS, *TEXTS, *OTHERS):
-        for arguments in ({name: value}, {**base, name: value}):
+        for others in ({}, base):
+            arguments = {**others, name: value}
             try:
                 check_queue_arguments("a queue", arguments)
             except AmqpError:
