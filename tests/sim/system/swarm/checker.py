@@ -189,6 +189,9 @@ class Checker:
                     return True
         return False
 
+    def _may_divert(self, message: Message, queue: Queue) -> bool:
+        return queue.dead_letters_overflow and self._may_overflow(message, queue, is_rejected=True)
+
     def _may_remove(self, message: Message, queue: Queue, by: float = inf) -> bool:
         """Return whether ``queue`` had a reason to drop or dead-letter the stored message."""
         deliveries = self._get_deliveries(message, queue)
@@ -237,10 +240,7 @@ class Checker:
         for queue in () if self._is_destroyed(message, exchange.name) else exchange.targets:
             twin = message.twin if "x-message-deduplication" in queue.arguments else None
             losses = [self._find_loss(item, queue) for item in (message, twin) if item]
-            # A queue that dead-letters a rejected message does so without retries, and is not asked again.
-            is_final = may_reject or queue.dead_letters_overflow
-            is_final &= exchange is not message.route or message.count_hops(queue) > 0 or not message.channel
-            if all(losses) and not (is_final and self._may_overflow(message, queue, is_rejected=True)):
+            if all(losses) and not (may_reject and self._may_overflow(message, queue, is_rejected=True)):
                 return losses[0]
         return None
 
@@ -250,7 +250,9 @@ class Checker:
         if is_acked or self._is_destroyed(message, queue.name):
             return None
         loss = self._find_loss_behind(message, queue.forwards, may_reject=False) if queue.forwards else queue
-        if loss is None or not self._may_remove(message, queue):
+        # A forwarded message that does not fit must reach the dead-letter queues instead.
+        is_diverted = queue.dead_letters and message.count_hops(queue) and self._may_divert(message, queue)
+        if loss is None or not (is_diverted or self._may_remove(message, queue)):
             return loss
         may_reject = "x-dead-letter-strategy" not in queue.arguments
         return queue.dead_letters and self._find_loss_behind(message, queue.dead_letters, may_reject)
@@ -265,9 +267,7 @@ class Checker:
         expected = 1
         for previous, exchange in pairwise(message.paths[queue]):
             source = self._find_source(message, exchange)
-            is_rejected = source.dead_letters_overflow and self._may_overflow(
-                message, source, is_rejected=True
-            )
+            is_rejected = self._may_divert(message, source)
             if exchange is source.dead_letters and not (is_rejected or self._may_remove(message, source)):
                 yield "lost", f"{subject} was dead-lettered by {source.name} without a reason"
             # A shovel retries a message whose first attempt the queue has rejected and dead-lettered.

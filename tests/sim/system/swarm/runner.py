@@ -117,6 +117,8 @@ class Run:
         await world.call("set_policy", {"name": "all", "pattern": "", "definition": {"retention-bytes": 0}})
         if "shovel" in self._features:
             await world.call("delete_parameter", {"component": "shovel", "name": "shovel"})
+        for exchange in [exchange for exchange in self._topology.exchanges if exchange.is_delayed]:
+            await world.call("delete_exchange", {"name": exchange.name})  # No policy releases its history.
         if "streams" in self._features:
             await world.call("delete_queue", {"name": "stream"})
         await world.compare_replicas()
