@@ -1,4 +1,4 @@
-"""Simulates disk damage that the recovery workload does not inject. The argument names the scenario."""
+"""Simulates disk damage that the swarm workload does not inject. The argument names the scenario."""
 
 from __future__ import annotations
 

@@ -227,7 +227,10 @@ class Checker:
 
     def find_losses(self) -> Iterator[Finding]:
         for message in [message for message in self.messages if message.confirmed < inf]:
-            if queue := self._find_loss_behind(message, message.route, may_reject=message.channel is None):
+            is_will = message.channel is None
+            if is_will and any(message.confirmed <= fault.end + RECOVERY_S for fault in self.faults):
+                continue  # A retained will is dropped if it is delayed until its topic has a newer value.
+            if queue := self._find_loss_behind(message, message.route, may_reject=is_will):
                 yield "lost", f"{message} is missing in {queue.name}: {self._get_deliveries(message, queue)}"
         for queue in {queue: None for message in self.messages for queue in message.route.targets}:
             destroyed = self.histories[queue.name].destroyed.intersection(self._list_direct(queue))
