@@ -212,6 +212,8 @@ class Workload:
         leave_at = self._loop.now + self._rng.uniform(0.1, 2)
         while self._should_stay(leave_at) and not client.is_closed:
             await asyncio.sleep(0.1)
+            if self.statuses[name] and statuses[-1].confirmed > will.sent + 1:
+                leave_at = inf  # The earlier wills were delayed too. A reconnect would hide their effect.
         client.close()
         will.confirmed, self.statuses[name] = self._loop.now, None
 
