@@ -263,7 +263,7 @@ class FaultInjector:
         """Fill one disk, or all disks, as another program would."""
         names = self._names if self._rng.random() < 0.3 else [name]
         self.fill_disks(names, self._rng.choice([0, 0, 50_000, 500_000]))
-        await asyncio.sleep(self._rng.uniform(1, 6))
+        await asyncio.sleep(self._rng.choice([1, 3, 7]))
         self.free_disks()
 
     async def _memory_alarm(self, name: str) -> None:

@@ -150,11 +150,8 @@ class World:
         await self.run_on(name, self.nodes[name].stop())
         self.kill(name)
 
-    async def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> T:
+    def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in the process of a node."""
-        return await self.spawn_on(name, work)
-
-    def spawn_on(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         context = copy_context()
         context.run(owner.set, self.processes[name])
         return asyncio.create_task(work, context=context)

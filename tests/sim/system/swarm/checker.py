@@ -284,7 +284,8 @@ class Checker:
         elif acks > expected + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
             yield "copies", f"{subject} was acknowledged {acks} times after {faults} faults"
         has_keys = "x-cache-size" in queue.arguments and self.histories[queue.name].reported_losses is None
-        if has_keys and message.twin and self._get_deliveries(message.twin, queue):
+        is_redriven = any(exchange.name == "from-redrive" for exchange in message.paths[queue])  # No key.
+        if has_keys and not is_redriven and message.twin and self._get_deliveries(message.twin, queue):
             yield "copies", f"{subject} was not deduplicated"
         due = message.sent + message.route.is_delayed * message.delay_ms / 1000
         if deliveries[0].time < due - CLOCK_ERROR_S:

@@ -68,6 +68,8 @@ class MqttClient(Client):
     """Uses QoS 1, and retains its messages to the topics below ``status``."""
 
     _publish_count = 0
+    retained_body = b""
+    """The last message with the retain flag. It repeats a topic's value, so it is not passed on."""
 
     async def _open(self) -> None:
         """Leave that to ``log_in``."""
@@ -90,7 +92,10 @@ class MqttClient(Client):
     def data_received(self, data: bytes) -> None:
         packets, self._buffer = CODEC.split(self._buffer + data)
         for packet in packets:
-            if packet.type is Type.PUBLISH:
+            if packet.type is Type.PUBLISH and packet.flags & 1 and not self.is_closed:
+                self.retained_body = packet.payload
+                self.ack(packet.packet_id)
+            elif packet.type is Type.PUBLISH:
                 self.on_message(packet.packet_id, bool(packet.flags & 8), packet.payload)
             elif packet.type is Type.PUBACK:
                 self.on_confirm(packet.packet_id, False, packet.reason < FIRST_ERROR_REASON)

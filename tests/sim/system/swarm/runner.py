@@ -6,8 +6,9 @@ import asyncio
 import logging
 import os
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import combinations
 from math import inf
 from types import SimpleNamespace
@@ -139,18 +140,21 @@ class Run:
         if "drain-on-full-disks" in self._features:
             self._injector.fill_disks(world.names, 0)
             names = [queue.name for queue in self._topology.ordinary if not queue.dead_letters]
-            await self._until_empty(names, "consumers have emptied their queues on full disks")
+            await world.until(partial(self._is_consumed, names, world.loop.now), "consumers make progress")
             self._injector.free_disks()
         await world.until(lambda: all(workload.statuses.values()), "all devices have published their status")
         for _ in range(LATE_WILL_S if "mqtt" in self._features else 1):
-            await self._until_empty(self._backlogs, "all queues are empty")
+            await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
+            await world.until(lambda: {*self._backlogs.values()} == {0}, "all queues are empty")
             if not any(checker.find_losses()):
                 return
             await asyncio.sleep(1)
 
-    async def _until_empty(self, names: Iterable[str], description: str) -> None:
-        await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
-        await self._world.until(lambda: all(self._backlogs.get(name) == 0 for name in names), description)
+    def _is_consumed(self, names: list[str], since: float) -> bool:
+        """Consumers may wait for space once a node's small preallocated segment is used up (guarantee 5)."""
+        logs = [node.replication.log.stats() for node in self._world.nodes.values()]
+        is_blocked = self._world.loop.now > since + 3 and any(log.full and log.queued_calls for log in logs)
+        return is_blocked or all(self._backlogs.get(name) == 0 for name in names)
 
     def _are_other_groups_done(self) -> bool:
         return all(

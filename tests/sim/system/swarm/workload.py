@@ -209,23 +209,22 @@ class Workload:
         client.on_confirm, self.statuses[name] = on_confirm, None
         await client.log_in(name, Will(f"status/{name}", will.body, 1, 0, is_retained=True))
         publish_status()
-        leave_at = self._loop.now + self._rng.uniform(0.1, 2)
+        leave_at, is_patient = self._loop.now + self._rng.choice([0.1, 1, 2]), self._rng.random() < 0.4
         while self._should_stay(leave_at) and not client.is_closed:
             await asyncio.sleep(0.1)
-            if self.statuses[name] and statuses[-1].confirmed > will.sent + 1:
-                leave_at = inf  # The earlier wills were delayed too. A reconnect would hide their effect.
+            if is_patient and self._loop.now > will.sent + 1 and not self.statuses[name]:
+                leave_at = inf  # The earlier wills are delayed too. A reconnect would hide their effect.
         client.close()
         will.confirmed, self.statuses[name] = self._loop.now, None
 
     async def read_status(self, name: str) -> Message:
         """Return the retained message of a device."""
-        client, bodies = await self._connect(MqttClient), list[bytes]()
-        client.on_message = lambda tag, redelivered, body: bodies.append(body)
+        client = await self._connect(MqttClient)
         await client.log_in("reader")
         await client.subscribe(f"status/{name}")
-        await self._world.until(lambda: bool(bodies), f"the retained status of {name} arrives")
+        await self._world.until(lambda: bool(client.retained_body), f"the retained status of {name} arrives")
         client.close()
-        return self.find_message(bodies[0])
+        return self.find_message(client.retained_body)
 
     # Consumers
 
@@ -318,7 +317,7 @@ class Workload:
             if not process.alive or process.stopped or not node.local.ready.is_set():
                 await asyncio.sleep(0.1)
                 continue
-            call = world.spawn_on(name, node.api.call(method, {"vhost": "/", **params}))
+            call = world.run_on(name, node.api.call(method, {"vhost": "/", **params}))
             while not call.done() and process.alive:  # The call never ends if its node is killed.
                 await asyncio.sleep(0.02)
             with suppress(ControlError, asyncio.InvalidStateError):
