@@ -66,12 +66,10 @@ def test_the_mqtt_workload_detects_a_planted_bug(bug: str, scenario: str, violat
 
 @pytest.mark.parametrize("scenario", ["scattered", "one-intact", "bad-writes", "settled", "destroyed"])
 def test_disk_damage_loses_no_message_silently(scenario: str) -> None:
-    simulate(
-        "--without", "all", "--with", "disk-damage", "--scenario", scenario, "--nodes", "3", "--seconds", "2"
-    )
+    simulate(*f"--without all --with disk-damage --scenario {scenario} --nodes 3 --seconds 2".split())
 
 
-@pytest.mark.parametrize("options", ["--workload history --scenario mixed", "--seconds 1"])
+@pytest.mark.parametrize("options", ["--workload history --scenario mixed", ""])
 def test_a_run_does_not_depend_on_the_seeds_before_it(options: str) -> None:
     def run(*seeds: str) -> list[str]:
         output = simulate(*options.split(), *seeds)

@@ -42,9 +42,7 @@ def main() -> int:
     parser.add_argument(
         "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
     )
-    parser.add_argument(
-        "--with", dest="added", nargs="+", default=[], help="features that the swarm must use"
-    )
+    parser.add_argument("--with", dest="added", nargs="+", default=[], help="features for every seed")
     parser.add_argument("--without", nargs="+", default=[], help="features to leave out; all: the drawn ones")
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5), help="default: chosen by the seed")
     parser.add_argument("--scenario", help="the fault scenario; default: chosen by the seed")

@@ -305,11 +305,8 @@ class Checker:
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
             consumer = item.channel if is_in_group or queue.is_shared else None
-            lane = (
-                consumer,
-                message.channel,
-                message.group if is_grouped else message.priority * has_priorities,
-            )
+            rank = message.group if is_grouped else message.priority * has_priorities
+            lane = (consumer, message.channel, rank)
             if message.id < newest.get(lane, 0):
                 yield "order", f"{subject}, after #{newest[lane]}"
             newest[lane] = message.id
@@ -347,8 +344,6 @@ class Checker:
             faults = self._count_faults(0, end)
             if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
                 yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
-            probes = len(list_arrivals(opened, end))
-            if probes and probes > 1 + faults + 1050 * (end - opened) / int(
-                queue.arguments["x-breaker-backoff"]
-            ):
+            probes, backoff_ms = len(list_arrivals(opened, end)), int(queue.arguments["x-breaker-backoff"])
+            if probes and probes > 1 + faults + 1050 * (end - opened) / backoff_ms:
                 yield "gate", f"the open breaker of {queue.name} delivered {probes} messages"

@@ -113,10 +113,8 @@ class DiskDamage:
             await world.call("start_disk_scan", {}, [other])
 
     def is_metadata_loss_reported(self) -> bool:
-        reports = (node.repairs.data_loss for node in self._world.nodes.values())
-        return METADATA_GROUP in self._destroyed_groups and any(
-            str(METADATA_GROUP) in loss for loss in reports
-        )
+        is_reported = any(str(METADATA_GROUP) in n.repairs.data_loss for n in self._world.nodes.values())
+        return is_reported and METADATA_GROUP in self._destroyed_groups
 
     async def salvage(self) -> None:
         """Act as the operator. A queue that still has a copy of every record must recover without one."""
@@ -125,9 +123,7 @@ class DiskDamage:
         for info in [info for group, info in self._queues.items() if group in self._destroyed_groups]:
             # The fences of other nodes are known only from their periodic reports, so all nodes must agree.
             reports: list[Any] = [await world.call("damage_report", {}, [name]) for name in world.names]
-            if all(
-                any(row["name"] == info.name and row["is_fenced"] for row in r["queues"]) for r in reports
-            ):
+            if all(any(q["name"] == info.name and q["is_fenced"] for q in r["queues"]) for r in reports):
                 kind = "delayed" if info.type == DELAY_QUEUE else "queue"
                 result: Any = await world.call("salvage_queue", {"name": info.name, "kind": kind})
                 self._note(f"salvaged {info.name}: {result}")
@@ -150,9 +146,7 @@ class DiskDamage:
                 self._flip_every_copy(everything, self._is_settled)
             case Scenario.DESTROYED:
                 # The model does not describe a loss in MQTT's queues or in a stream.
-                spared = {
-                    group for group, info in self._queues.items() if info.name.startswith(("mqtt", "stream"))
-                }
+                spared = {g for g, info in self._queues.items() if info.name.startswith(("mqtt", "stream"))}
                 self._destroy([r for r in everything if r.header.group not in spared], not spared)
         for name, log in records.items():
             if self._rng.random() < 0.4:
@@ -223,9 +217,7 @@ class DiskDamage:
         for record in destroyed:
             self._destroyed_groups.add(record.header.group)
             if info := self._queues.get(record.header.group):
-                self._checker.histories[info.name].destroyed.update(
-                    self._checker.find_messages(record.payload)
-                )
+                self._checker.histories[info.name].destroyed |= {*self._checker.find_messages(record.payload)}
 
     def _flip_every_copy(self, records: list[Record], is_eligible: Callable[[Record], bool]) -> list[Record]:
         """Damage one or two eligible entries on every node, and return the damaged records."""

@@ -183,10 +183,9 @@ class Run:
             if self._damage.is_metadata_loss_reported():
                 raise MetadataLost
             nodes = [node for name, node in world.nodes.items() if world.processes[name].alive]
-            queues = (info for node in nodes for info in node.service.metadata.state.queues())
-            for name, group in {
-                info.name: info.group for info in queues if info.name != RETAINED_QUEUE
-            }.items():
+            groups = {q.name: q.group for node in nodes for q in node.service.metadata.state.queues()}
+            groups.pop(RETAINED_QUEUE, None)
+            for name, group in groups.items():
                 self._backlogs[name] = None
                 members = [node for node in nodes if node.replication.multi.has(group)]
                 terms = [node.replication.multi.status(group).term for node in members]

@@ -69,13 +69,9 @@ class Workload:
         consumers = []
         for queue in topology.queues:
             if queue.name == "shovel":
-                value = {
-                    "src-uri": "amqp://",
-                    "src-queue": "shovel",
-                    "dest-uri": "amqp://",
-                    "reconnect-delay": 1,
-                }
-                value |= {"dest-exchange": "from-shovel", "src-prefetch-count": rng.choice([1, 20])}
+                value: Arguments = {"src-uri": "amqp://", "src-queue": "shovel", "dest-uri": "amqp://"}
+                value |= {"reconnect-delay": 1, "dest-exchange": "from-shovel"}
+                value["src-prefetch-count"] = rng.choice([1, 20])
                 await self._call("set_parameter", {"component": "shovel", "name": "shovel", "value": value})
             elif queue.name == "redrive":
                 consumers.append(self._redrive)
@@ -287,11 +283,10 @@ class Workload:
     def _settle(self, client: Client, queue: Queue, tag: int, delivery: Delivery) -> None:
         client.check_open()
         roll = self._rng.random() if self.is_running and queue.name != MQTT_SESSION else 1
+        is_stuck = self.is_stuck and delivery.message.group == STUCK_GROUP
         if roll < 0.15 or (self.is_running and "x-breaker-threshold" in queue.arguments):
             delivery.reply = "reject"
-        elif roll < 0.25 or (
-            self.is_stuck and "x-group-header" in queue.arguments and delivery.message.group == STUCK_GROUP
-        ):
+        elif roll < 0.25 or (is_stuck and "x-group-header" in queue.arguments):
             delivery.reply = "requeue"
         else:
             delivery.reply = "ack"
