@@ -72,6 +72,19 @@ def test_reader_starts_at_the_requested_offset(world: World, offset: object, exp
     assert world.state.messages == 5
 
 
+def test_a_stream_does_not_deliver_the_duplicates_that_it_has_dropped() -> None:
+    world = World()
+    world.elect(1)
+    assert world.leader is not None
+    world.leader.limits.configure(resolve_settings({}, STREAM))
+    for tag, key in enumerate([b"a", b"a", b"b", b"b"], 1):
+        world.links[1].publishes.add_unique(Confirms(), tag, b"\0\1q", HEADER, b"body", [key])
+    world.settle()
+    consumer = reader("first")
+    attach(world, 2, 7, consumer)
+    assert positions(consumer) == [0, 2]
+
+
 def test_delivered_messages_carry_their_offset_and_original_headers(world: World) -> None:
     consumer = reader(8)
     attach(world, 3, 7, consumer)

@@ -232,9 +232,14 @@ class Readers:
             and reader.position < state.next_position
             and not (pieces and is_out_of_time())
         ):
-            first = reader.position
+            first, end = reader.position, state.next_position
+            if self._limits.settings.stream:  # Its only settled messages are dropped duplicates.
+                first, end = state.settled.next_gap(first, end)
+                if first >= end:
+                    reader.position = state.next_position
+                    break
             entry, base, count = state.index.find(first)
-            end = min(base + count, first + reader.credit)
+            end = min(end, base + count, first + reader.credit)
             try:
                 messages = self._read(entry)
             except entries.EntryLost:
