@@ -34,7 +34,7 @@ RESOURCE_ALARM_ERROR = "%s alarm: %d bytes used (limit %d), %d bytes of disk fre
 """Logged by a node whose disk is nearly full."""
 LOG_FULL_ERROR = "LogFull"
 """Logged by a node whose disk is full."""
-MAJOR_FAULTS = ("crash", "restart", "stop", "power-cut", "fence", "disk-damage")
+MAJOR_FAULTS: tuple[str, ...] = ("crash", "restart", "stop", "power-cut", "fence", "disk-damage")
 MAJOR_FAULTS += ("cut-off", "fall-behind", "metadata-lag", "lose-disk", "move")
 MINOR_FAULTS = ("slow-disk", "full-disk", "memory-alarm", "slow-network", "set-clock", "transfer-leadership")
 FAULTS = (*MAJOR_FAULTS, *MINOR_FAULTS)

@@ -11,7 +11,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.node_process import Node
-from tests.sim.system.faults import LOG_FULL_ERROR, RESOURCE_ALARM_ERROR
+from tests.sim.system.faults import FaultInjector
 from tests.sim.system.sites.ledger import MOVED_QUEUE, Property, SiteViolation, message_id, require
 from tests.sim.system.sites.pair import Pair, stored_ids
 from tests.sim.system.sites.workload import DELAYED_EXCHANGE
@@ -411,8 +411,7 @@ async def first_sync(pair: Pair) -> None:
 async def full_disk(pair: Pair) -> None:
     """A standby with a full disk is not promotable, and catches up when it has space again."""
     await _start(pair)
-    faults = pair.standby.fault_injector
-    pair.standby.errors.expected |= {RESOURCE_ALARM_ERROR, LOG_FULL_ERROR}
+    faults = FaultInjector(pair.standby, (), ())
     faults.fill_disks(pair.standby.names, pair.rng.choice([0, 10_000]))
     await pair.wait(2, 4)
     await _require_refusal(pair, "with a full disk")

@@ -148,7 +148,7 @@ class Checker:
     def _find_exit_time(self, message: Message, queue: Queue) -> float:
         """Return a time by which the message had left ``queue``, if it ever was there."""
         time = inf if message.channel is None else message.confirmed
-        for exchange, following in pairwise([*message.paths[queue], None]):
+        for exchange, following in zip(message.paths[queue], [*message.paths[queue][1:], None], strict=True):
             source = self._find_source(message, following) if following else queue
             if source.dead_letters_overflow and following:
                 return inf  # The source forwards a rejected message without storing it.
@@ -258,7 +258,7 @@ class Checker:
         if loss is None or not (is_diverted or self._may_remove(message, queue)):
             return loss
         may_reject = "x-dead-letter-strategy" not in queue.arguments
-        return queue.dead_letters and self._find_loss_behind(message, queue.dead_letters, may_reject)
+        return self._find_loss_behind(message, queue.dead_letters, may_reject) if queue.dead_letters else None
 
     # Property 2: only faults cause copies
 
@@ -311,8 +311,8 @@ class Checker:
                 yield "order", f"{subject}, after #{newest[lane]}"
             newest[lane] = message.id
             for earlier in direct[: direct.index(message)] if is_in_group else ():
-                is_ahead = (earlier.channel, earlier.group) == lane[1:] and earlier.confirmed < inf
-                if is_ahead and not self.may_have_left(earlier, queue, item.time):
+                is_ahead = earlier.confirmed < (inf if earlier.channel == message.channel else message.sent)
+                if is_ahead and earlier.group == rank and not self.may_have_left(earlier, queue, item.time):
                     yield "order", f"{subject}, before #{earlier.id} of its group had left"
 
     def count_retained(self, queue: Queue) -> int:

@@ -50,7 +50,7 @@ class Workload:
             await client.declare(queue.name, queue.arguments)
         for exchange in topology.exchanges:
             type_ = "x-delayed-message" if exchange.is_delayed else "fanout"
-            arguments = {"x-delayed-type": "fanout"} if exchange.is_delayed else {}
+            arguments: dict[str, object] = {"x-delayed-type": "fanout"} if exchange.is_delayed else {}
             await client.request(m.ExchangeDeclare(exchange.name, type_, durable=True, arguments=arguments))
         for exchange in (*topology.exchanges, topology.topic):
             for queue in exchange.targets:
@@ -66,7 +66,7 @@ class Workload:
     async def start(self, salvage: Callable[[], Awaitable[None]]) -> None:
         features, rng, topology = self._features, self._rng, self._topology
         producers = [self._publish] * 2
-        consumers = []
+        consumers: list[Callable[[], Awaitable[None]]] = []
         for queue in topology.queues:
             if queue.name == "shovel":
                 value: Arguments = {"src-uri": "amqp://", "src-queue": "shovel", "dest-uri": "amqp://"}
