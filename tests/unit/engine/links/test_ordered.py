@@ -38,8 +38,8 @@ class Fanout:
         self.channel, self.pool, self.tag = Mock(resumed_after=0), CachePool(1 << 20), 0
         self.healthy, self.full = create_link(1), create_link(2)
         self.healthy.publishes.add.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
-        for add in (self.full.publishes.add, self.full.publishes.add_retry):
-            add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
+        self.full.publishes.add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
+        self.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_nacked(tag, tag)
         self.admit, links = Mock(), [self.healthy, self.full]
         flow = Mock(published=0, exchange=Mock(routed=0, extra_copies=0))
         self.target = OrderedTarget(Mock(), links, {}, cache(ConfirmAggregator), self.admit, flow, self.pool)
@@ -55,8 +55,8 @@ class Fanout:
 def test_a_retry_goes_only_to_the_queues_that_rejected_it() -> None:
     fanout = Fanout()
     assert fanout.publish(b"a", b"a", b"a") == [b"a"]
-    assert (fanout.channel.on_nacked.call_count, fanout.full.publishes.add_retry.call_count) == (3, 2)
-    fanout.full.publishes.add_retry.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
+    assert (fanout.channel.on_nacked.call_count, fanout.full.publishes.add_alone.call_count) == (3, 2)
+    fanout.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_acked(tag, tag)
     assert fanout.publish(b"a") == [b"a"]
     assert (fanout.channel.on_acked.mock_calls, fanout.pool.used_bytes) == ([call(4, 4)], 0)
     assert fanout.publish(b"a") == [b"a", b"a"]  # It is a new message with the same content.
@@ -68,7 +68,7 @@ def test_retries_of_the_first_message_keep_the_records_of_a_whole_window() -> No
     fanout.publish(b"a", b"b", b"c")
     fanout.full.publishes.add.call_args.args[0].on_nacked(1, 3)
     fanout.publish(b"a", b"a")
-    fanout.full.publishes.add_retry.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
+    fanout.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_acked(tag, tag)
     assert fanout.publish(b"a", b"b", b"c") == [b"a", b"b", b"c"]
 
 
@@ -90,9 +90,8 @@ def test_low_memory_does_not_multiply_a_retry() -> None:
 
 def test_a_queue_dead_letters_a_retry_once_if_the_route_is_random() -> None:
     fanout, other = Fanout(), create_link(3)
-    other.publishes.add.side_effect = other.publishes.add_retry.side_effect = (
-        fanout.full.publishes.add.side_effect
-    )
+    other.publishes.add.side_effect = fanout.full.publishes.add.side_effect
+    other.publishes.add_alone.side_effect = fanout.full.publishes.add_alone.side_effect
     for link in (fanout.full, other) * 3:
         fanout.target.links = [link]
         fanout.publish(b"a")
