@@ -190,7 +190,8 @@ class ClusterRows(Component):
     def _send_report(self, changed: list[Row]) -> None:
         me = self._local.me.id
         node_report = {
-            "node": self._node_reports[me],
+            # An outdated fence would make the peers cancel the consumers of a queue that has just recovered.
+            "node": self._node_reports[me] | {"fenced": self._queues.fences.report()},
             "clients": self._clients[me],
             "watched": self._watchers > 0,
         }

@@ -186,7 +186,7 @@ class Statistics(Component):
             certificate_days=certificate_days,
             version=__version__,
             alarms=tuple(sorted(self._alarms.active)),
-            fenced={str(group): fault for group, fault in self._queues.fences.local.items()},
+            fenced=self._queues.fences.report(),
             learning=sum(group in by_group for group in self._replication.multi.learner_groups),
             repairing=self._replication.multi.damaged_count,
             scan_progress=self._disk_scan.progress,

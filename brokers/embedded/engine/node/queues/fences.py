@@ -113,6 +113,10 @@ class Fences:
         self.damaged.discard(group)
         self.replaceable.discard(group)
 
+    def report(self) -> dict[str, str]:
+        """Return this node's fences in the form that its peers pass to ``on_peer_report``."""
+        return {str(group): fault for group, fault in self.local.items()}
+
     def on_peer_report(self, node: int, fenced: dict[str, str]) -> None:
         self._remote[node] = {int(group): fault for group, fault in fenced.items()}
 
