@@ -247,6 +247,10 @@ class Shares:
     def update(self, *, is_forced: bool = False) -> None:
         """Measure the queues that have changed, and restrict the ones that are over their share."""
         unmeasured, backlog = self._queues.unmeasured, self._queues.publish_backlog
+        if (
+            is_forced
+        ):  # A restricted queue gets no new entries, but its leader's tables can shrink without one.
+            unmeasured.update(dict.fromkeys(self._report.queues))
         for group in list(islice(unmeasured, MAX_MEASURED_QUEUES)):
             del unmeasured[group]
             self._measure_queue(group)

@@ -83,9 +83,10 @@ class Orphans:
             for name in (*topics.REPLICATED_QUEUES, self._transient_queue, topics.RETAINED_QUEUE):
                 replica = self._find_replica(vhost, name)
                 recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
-                if recipients is None:
+                if replica is None or recipients is None:
                     continue
                 recipients.order.forget_old_topics(self._clock.now())
+                self._queues.unmeasured[replica.group] = None
                 yield
                 for key in () if recipients.is_last_value else list(recipients.backlogs):
                     recipient = decode_recipient(key)

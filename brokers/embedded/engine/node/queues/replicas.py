@@ -125,19 +125,22 @@ class QueueReplica:
 
     def memory_bytes(self) -> int:
         """Return a lower bound for the memory of this replica's messages and indexes."""
-        size, leader = self.state.memory_bytes() + self._cached_bytes, self.leader
-        if leader is not None and leader.dispatcher.recipients is not None:
-            size += leader.dispatcher.recipients.order.memory_bytes
-            size += 0 if leader.limits.expiry_index is None else leader.limits.expiry_index.memory_bytes
-        return size
+        return self.state.memory_bytes() + self._cached_bytes + self._count_leader_bytes()
 
     def count_owned_bytes(self) -> int:
         """Return the memory that only removing messages can free. Caches and the history's index are left out."""
         state = self.state
-        recipients = None if self.leader is None else self.leader.dispatcher.recipients
-        leader_bytes = 0 if recipients is None else RECIPIENT_BYTES * len(recipients.backlogs)
-        leader_bytes += 0 if self.leader is None else self.leader.limits.forwarding.memory_bytes()
-        return state.memory_bytes() - RUN_BYTES * max(0, len(state.index) - state.messages) + leader_bytes
+        history_bytes = RUN_BYTES * max(0, len(state.index) - state.messages)
+        return state.memory_bytes() - history_bytes + self._count_leader_bytes()
+
+    def _count_leader_bytes(self) -> int:
+        if self.leader is None:
+            return 0
+        limits, recipients = self.leader.limits, self.leader.dispatcher.recipients
+        size = limits.forwarding.memory_bytes()
+        if recipients is not None:
+            size += RECIPIENT_BYTES * len(recipients.backlogs) + recipients.order.memory_bytes
+        return size if limits.expiry_index is None else size + limits.expiry_index.memory_bytes
 
     def _clear_cache(self) -> None:
         self._cache.clear()
