@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any, Self, cast
 
 from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.rawclient import (
-    START_OK,
     TUNE_OK,
     body_frames,
     frame,
@@ -22,6 +22,9 @@ from tests.bench.rawclient import (
 )
 
 HEADER, BODY = 2, 3
+START_OK = methods.ConnectionStartOk(
+    {"capabilities": {"consumer_cancel_notify": True}}, response=b"\0guest\0guest"
+)
 
 Arguments = dict[str, int | str | bool]
 
@@ -63,7 +66,7 @@ class Client(asyncio.Protocol):
     async def _open(self) -> None:
         self._write(b"AMQP\x00\x00\x09\x01")
         await self._expect((10, 10))
-        self._write(START_OK)
+        self._write(method_frame(0, START_OK))
         await self._expect((10, 30))
         self._write(TUNE_OK)
         self._write(method(10, 40, short("/") + short("") + b"\x00", 0))

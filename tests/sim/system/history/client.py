@@ -9,6 +9,7 @@ from typing import cast
 
 from brokers.embedded.engine.core.amqp import methods as m
 from tests.bench.rawclient import TUNE_OK, frame, split
+from tests.sim.system.clients import START_OK
 from tests.sim.system.history.records import Action, Connection, Delivery, Flag, History, Operation, Outcome
 from tests.sim.system.network import Endpoint
 
@@ -16,7 +17,6 @@ METHOD_FRAME, HEADER_FRAME, BODY_FRAME = 1, 2, 3
 CONNECTION_FORCED = 320
 CONNECT_TIMEOUT_S = 3.0
 PERSISTENT = struct.pack(">HB", 0x1000, 2)
-START_OK = m.ConnectionStartOk({"capabilities": {"consumer_cancel_notify": True}}, response=b"\0guest\0guest")
 MESSAGE_ID = struct.Struct(">Q")
 UNKNOWN_OUTCOME_PHRASES = ("outcome is unknown", "partial tx completion")
 """An error without one of these phrases guarantees that the request has no effect. The second one is RabbitMQ's.

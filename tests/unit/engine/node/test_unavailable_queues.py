@@ -148,3 +148,19 @@ def test_only_deletions_that_discard_messages_are_logged(run: Run, caplog: pytes
         )
 
     run(scenario)
+
+
+def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await fill(broker)
+        view, queues, group = broker.node.view, broker.node.queues, get_replica(broker, "q").group
+        monkeypatch.setattr(view._reports, "send", send := Mock())
+        queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+        view.refresh()
+        queues.lift_damage_fence(group)
+        view._send_report([])
+        assert send.call_args.args[0]["node"]["fenced"] == {}
+
+    run(scenario)

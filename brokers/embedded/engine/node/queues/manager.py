@@ -539,8 +539,12 @@ class Queues:
         return False
 
     def can_route(self) -> bool:
-        """Return whether this node's copy of the bindings is known to be current, which routing requires."""
-        return self._lease.is_valid()
+        """Return whether this node may forward stored messages. Its bindings must be known to be current.
+
+        A node that is shutting down could not remove them afterward. Such nodes can pass a leadership back and
+        forth, and each new leader would forward the same messages again.
+        """
+        return self._lease.is_valid() and not self._local.draining
 
     def schedule_leader(self, replica: QueueReplica, *, needs_pump: bool = True) -> None:
         """Run the replica's leader in the next event loop iteration. Without ``needs_pump``, it only proposes."""
