@@ -53,7 +53,7 @@ def client(target: Target) -> Iterator[None]:
                 "vhost": "shop",
                 "name": NAME,
                 "pattern": "^n",
-                "definition": {"alternate-exchange": TEXT, "dead-letter-exchange": TEXT},
+                "definition": {"alternate-exchange": TEXT, "dead-letter-routing-key": TEXT},
             }
         ],
         "exchanges": [{"vhost": "shop", "name": NAME, "arguments": table}],

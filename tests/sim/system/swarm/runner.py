@@ -154,7 +154,13 @@ class Run:
         """Consumers may wait for space once a node's small preallocated segment is used up (guarantee 5)."""
         logs = [node.replication.log.stats() for node in self._world.nodes.values()]
         is_blocked = self._world.loop.now > since + 3 and any(log.full and log.queued_calls for log in logs)
-        return is_blocked or all(self._backlogs.get(name) == 0 for name in names)
+        # A salvage writes the queue's messages again, so it must wait for space too.
+        rows = [
+            self._world.nodes["node1"].view.queue("/", name)
+            for name in names
+            if self._backlogs.get(name) != 0
+        ]
+        return is_blocked or all(row is not None and row["state"] == "fenced" for row in rows)
 
     def _are_other_groups_done(self) -> bool:
         return all(
