@@ -270,6 +270,7 @@ class QueueDetail(ResponseSchema):
     operator_policy: str | None
     dead_letter_exchange: str | None
     dead_letter_key: str | None
+    blocked_targets: list[str] = Field(description="The full or fenced queues for which dead letters wait.")
     max_length: int | None
     max_bytes: int | None
     group_header: str | None = Field(description="The header that assigns messages to message groups.")

@@ -97,7 +97,7 @@ def test_a_standby_site_accounts_for_every_confirmed_message(scenario: str, seed
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [
-        ("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
+        ("standby_does_not_defer_settlements", "moved-messages", 4, "recovery-point"),
         ("promotion_does_not_wait_for_the_lag_limit", "lag-limit", 1, "one-active-site"),
     ],
 )
