@@ -97,6 +97,12 @@ def test_a_standby_site_accounts_for_every_confirmed_message(scenario: str, seed
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [
+        pytest.param(
+            *("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
+            marks=pytest.mark.xfail(
+                strict=True, reason="this seed no longer exposes the bug; the cause is unknown"
+            ),
+        ),
         ("standby_does_not_defer_settlements", "moved-messages", 4, "recovery-point"),
         ("promotion_does_not_wait_for_the_lag_limit", "lag-limit", 1, "one-active-site"),
     ],
