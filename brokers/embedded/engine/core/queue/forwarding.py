@@ -1,4 +1,4 @@
-"""What a queue remembers about messages that it has forwarded to only some of their target queues.
+"""The state of the messages that a queue has forwarded to only some of their target queues.
 
 Dead letters, delayed messages and redriven messages stay in their source queue until every target has stored
 them. The source records the copies that exist, so that neither a retry nor a new leader repeats them.

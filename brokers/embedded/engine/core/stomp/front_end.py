@@ -119,7 +119,7 @@ class StompFrontEnd:
         self._set_aside: list[tuple[Frame, int]] = []
         """The blocked SEND frames with their sizes. The connection has set one byte aside for each."""
         self._resumed: list[tuple[Frame, int]] = []
-        """Those whose bytes are in the input again, in reverse order."""
+        """The postponed frames whose bytes are in the input again, in reverse order."""
         self._version = self._session = self._login = self._vhost = ""
         self._send_interval_s = self._receive_interval_s = 0.0
         self._confirms = OrderedConfirms()

@@ -42,7 +42,7 @@ class PendingCommand:
     serial: int = 0
     payload: bytes = b""
     events: tuple[Event, ...] = ()
-    """Those of the parts that were applied so far."""
+    """The events of the parts that were applied so far."""
     has_begun: bool = False
     resend_at: float = 0.0
     was_sent: bool = False

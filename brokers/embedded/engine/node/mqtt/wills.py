@@ -88,7 +88,7 @@ class Wills(Forwarder[DueWill]):
             async with asyncio.timeout(VERSION_TIMEOUT_S):
                 current = await self._cluster.calls.call_node(self._cluster.local.me.id, command)
         except (ControlError, TimeoutError) as error:
-            # That queue must not hold up the others, and orders the will by itself.
+            # The retained queue must not delay the others. It checks the version when the will arrives.
             _log.debug("the retained value of %r is unknown: %r", key, error)
         version = Version(due.will.ended_at, due.will.id, WILL_SEQUENCE)
         if current is None or version.replaces(current, 0):
