@@ -9,7 +9,7 @@ from django.db.models.signals import post_migrate
 from django.urls import register_converter
 from django.utils.translation import gettext_lazy as _
 
-from brokers.utils.naming import NameConverter
+from brokers.text.naming import NameConverter
 
 
 class BrokersConfig(AppConfig):

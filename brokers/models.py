@@ -26,9 +26,12 @@ from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
 from brokers.adapters.interfaces.messages import Message, body_of
 from brokers.adapters.masked import Masker
 from brokers.adapters.types import Queue
+from brokers.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
+from brokers.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
+from brokers.db.encrypted_fields import EncryptedJSONField
+from brokers.db.name_fields import EscapedJSONField, NameField, TranslatableTextField
 from brokers.patterns.wildcards import matcher, matches_wildcard
-from brokers.signals import operation_state_changed
-from brokers.utils.authorization import (
+from brokers.permissions.authorization import (
     EXPORT,
     READ,
     UNMASK,
@@ -39,12 +42,9 @@ from brokers.utils.authorization import (
     Resource,
     authorize,
 )
-from brokers.utils.encrypted_fields import EncryptedJSONField
-from brokers.utils.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
-from brokers.utils.message_body import Body, DecodedBody, Schema, decode_bodies
-from brokers.utils.name_fields import EscapedJSONField, NameField, TranslatableTextField
-from brokers.utils.operation_labels import IMPLIED_TARGETS, format_target, operation_title
-from brokers.utils.permission_scope import WHOLE_CLUSTER, Scope
+from brokers.permissions.permission_scope import WHOLE_CLUSTER, Scope
+from brokers.signals import operation_state_changed
+from brokers.text.operation_labels import IMPLIED_TARGETS, format_target, operation_title
 
 
 class RoleLimit(models.Model):
@@ -566,7 +566,7 @@ class Archive(models.Model):
     behind = models.PositiveIntegerField(default=0, help_text="Number of queues whose archive is lagging.")
     timeline = models.PositiveIntegerField(default=1, help_text="Number of the current timeline.")
     gaps = EscapedJSONField(
-        default=list, help_text="Uncovered time ranges. See backups.archive.coverage.Gap."
+        default=list, help_text="Uncovered time ranges. See backup_storage.archive.coverage.Gap."
     )
     written = models.PositiveBigIntegerField(default=0, help_text="Total bytes written.")
     problem = TranslatableTextField(blank=True, help_text="The error that is stalling the archive.")

@@ -289,7 +289,7 @@ def _diagnose_database() -> str | None:
     from django.db import OperationalError, connection
     from django.db.migrations.executor import MigrationExecutor
 
-    from brokers.utils.migration_history import diagnose_migration_history
+    from brokers.db.migration_history import diagnose_migration_history
 
     try:
         if problem := diagnose_migration_history(connection):

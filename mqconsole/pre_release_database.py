@@ -14,10 +14,10 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
+from brokers.backup_storage.errors import BackupError
+from brokers.db.encrypted_fields import decrypt, encrypt
+from brokers.db.migration_history import PRE_RELEASE_MIGRATION
 from brokers.features.backups.console_database import write_copy
-from brokers.features.backups.errors import BackupError
-from brokers.utils.encrypted_fields import decrypt, encrypt
-from brokers.utils.migration_history import PRE_RELEASE_MIGRATION
 
 _LAST_MIGRATIONS: Final = {
     ("brokers", "0112_backup_queue_pause"),

@@ -6,9 +6,9 @@ import time
 from contextlib import closing
 
 from brokers.adapters.types import QueueKey
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 from brokers.features.backups.archive.runner import archive_keys, enable, refresh
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings
 from brokers.models import Archive, Cluster
 from tests.timeouts import until
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TypeVar
 
-from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.recovery import ArchiveReader
 
 Contents = dict[str, list[bytes]]
 T = TypeVar("T")

@@ -24,7 +24,7 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.unknown import UnknownCluster
 from brokers.embedded.engine import __version__
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 VERSION: Final = __version__
 """The version of the console and its embedded broker."""

@@ -19,7 +19,7 @@ from brokers.embedded.engine.control.definitions import items_of as items_of
 from brokers.embedded.engine.control.definitions import without_link_resources as without_link_resources
 from brokers.embedded.engine.core.links.uri import PASSWORD_MASK
 from brokers.embedded.engine.core.links.uri import mask_definitions as mask_definitions
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_LISTED_NAMES: Final = 8
 """Names listed per section; the rest are only counted."""

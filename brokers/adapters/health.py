@@ -9,7 +9,7 @@ from typing import Final, Literal, get_args
 from brokers.embedded.engine.control.definition_rows import Policy
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import default_vhost
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 Check = Literal["shovels", "federation", "partitions", "vhosts", "statistics", "feature_flags"]
 LINK_CHECKS: Final[tuple[Check, ...]] = ("shovels", "federation")

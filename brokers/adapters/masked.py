@@ -36,6 +36,10 @@ from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.adapters.proxy import override
 from brokers.adapters.types import QueueKey
+from brokers.bodies.bounded_json import MAX_CHARS
+from brokers.bodies.json_text import is_json
+from brokers.bodies.masking import MASK, Mask
+from brokers.bodies.message_body import CONTROL_CHARACTERS, DecodedBody
 from brokers.embedded.engine.control.dead_letter_causes import (
     EXCEPTION_HEADERS,
     MAX_SHAPE_KEY_CHARS,
@@ -44,11 +48,7 @@ from brokers.embedded.engine.control.dead_letter_causes import (
 )
 from brokers.embedded.engine.control.error_headers import SUMMARY_HEADERS
 from brokers.embedded.engine.control.gate_rows import MAX_NAME_CHARACTERS
-from brokers.utils.bounded_json import MAX_CHARS
-from brokers.utils.json_text import is_json
-from brokers.utils.masking import MASK, Mask
-from brokers.utils.message_body import CONTROL_CHARACTERS, DecodedBody
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 SEARCH_TIMEOUT_S: Final = 2.0
 """Time after which a search returns the matches so far, with the position at which it can be continued."""

@@ -13,8 +13,8 @@ from brokers.embedded.engine.control.republishing import ROUTING_HEADERS as ROUT
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as HEADER
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop, join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop, join_texts
 
 Alteration = Literal["amqp10", "user_id", "routing_headers"]
 

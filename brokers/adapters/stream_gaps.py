@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop, join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop, join_texts
 
 GapCause = Literal["compressed", "unconvertible", "abandoned", "unverified"]
 

@@ -26,8 +26,8 @@ from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
 from brokers.models import BrokerUser, Cluster, Operation
-from brokers.utils.authorization import MANAGE
-from brokers.utils.naming import NameConverter
+from brokers.permissions.authorization import MANAGE
+from brokers.text.naming import NameConverter
 
 PER_PAGE: Final = 50
 MAX_SELECTED_USERS: Final = 200

@@ -7,7 +7,7 @@ from typing import Literal
 from brokers.adapters.types import QueueKey
 from brokers.models import Cluster
 from brokers.signals import action_performed
-from brokers.utils.naming import queue_name
+from brokers.text.naming import queue_name
 
 Action = Literal["viewed", "searched", "downloaded", "tailed"]
 ALL_QUEUES = "*"

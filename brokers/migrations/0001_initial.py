@@ -1,4 +1,4 @@
-import brokers.utils.encrypted_fields
+import brokers.db.encrypted_fields
 import django.db.models.deletion
 import django.utils.timezone
 from django.conf import settings
@@ -34,7 +34,7 @@ class Migration(migrations.Migration):
                 ('slug', models.SlugField(help_text='Identifies the cluster in URLs.', unique=True)),
                 ('name', models.CharField(max_length=100)),
                 ('kind', models.CharField(choices=[('embedded', 'embedded'), ('rabbitmq', 'RabbitMQ')], default='embedded', max_length=20)),
-                ('settings', brokers.utils.encrypted_fields.EncryptedJSONField(blank=True, default=dict, help_text='Connection settings. Empty for the embedded cluster.')),
+                ('settings', brokers.db.encrypted_fields.EncryptedJSONField(blank=True, default=dict, help_text='Connection settings. Empty for the embedded cluster.')),
                 ('created', models.DateTimeField(auto_now_add=True)),
             ],
             options={
@@ -86,7 +86,7 @@ class Migration(migrations.Migration):
                 ('queues', models.PositiveIntegerField(default=0)),
                 ('behind', models.PositiveIntegerField(default=0, help_text='Number of queues whose archive is lagging.')),
                 ('timeline', models.PositiveIntegerField(default=1, help_text='Number of the current timeline.')),
-                ('gaps', models.JSONField(default=list, help_text='Uncovered time ranges. See backups.archive.coverage.Gap.')),
+                ('gaps', models.JSONField(default=list, help_text='Uncovered time ranges. See backup_storage.archive.coverage.Gap.')),
                 ('written', models.PositiveBigIntegerField(default=0, help_text='Total bytes written.')),
                 ('problem', models.TextField(blank=True, help_text='The error that is stalling the archive.')),
                 ('lease', models.CharField(blank=True, help_text='Token of the process that is writing the archive.', max_length=32)),

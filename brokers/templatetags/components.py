@@ -25,10 +25,10 @@ from brokers.framework.ui import client_snippets, navigation
 from brokers.framework.ui.base import can_open
 from brokers.framework.ui.labels import as_sentence
 from brokers.models import Cluster, SavedView
-from brokers.utils import naming
-from brokers.utils.authorization import Access, Resource
-from brokers.utils.installation import is_container
-from brokers.utils.permission_scope import Scope
+from brokers.permissions.authorization import Access, Resource
+from brokers.permissions.permission_scope import Scope
+from brokers.text import naming
+from brokers.text.installation import is_container
 
 register = template.Library()
 

@@ -21,8 +21,8 @@ from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
 from brokers.framework.ui.message_display import decode_table_value
-from brokers.utils import naming
-from brokers.utils.formatting import (
+from brokers.text import naming
+from brokers.text.formatting import (
     UNKNOWN,
     abbreviate,
     duration,

@@ -20,7 +20,7 @@ from brokers.framework.live.page import row_cache
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.templatetags.components import sparkline
 from brokers.templatetags.formatting import replicas, status, status_badge
-from brokers.utils.formatting import UNKNOWN, abbreviate, duration, rate, size
+from brokers.text.formatting import UNKNOWN, abbreviate, duration, rate, size
 
 register = template.Library()
 

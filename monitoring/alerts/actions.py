@@ -16,8 +16,8 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from brokers.models import Cluster
+from brokers.permissions.authorization import ALL_CLUSTERS, Principal, Requirement, authorize
 from brokers.signals import action_performed
-from brokers.utils.authorization import ALL_CLUSTERS, Principal, Requirement, authorize
 from monitoring import signals
 from monitoring.alerts import builtin
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Rule, Silence

@@ -9,7 +9,7 @@ from django.utils.translation import override
 
 from brokers.adapters.types import ResourceOwner
 from brokers.framework.live.owners import describe_owner, get_advice
-from brokers.utils.formatting import duration, size
+from brokers.text.formatting import duration, size
 from monitoring.alerts.rules.affected import names_of
 from monitoring.alerts.rules.defaults import BUILTIN_RULES, BuiltinRule
 from monitoring.alerts.views.rule_descriptions import condition, format_rule_value, rule_name

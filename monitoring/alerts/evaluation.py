@@ -18,8 +18,8 @@ from typing import Final
 from django.db import transaction
 from django.utils import timezone
 
+from brokers.db import leases
 from brokers.models import Cluster
-from brokers.utils import leases
 from monitoring import heartbeats
 from monitoring.alerts import metrics, writer
 from monitoring.alerts.judgment import judge

@@ -14,8 +14,8 @@ from typing import Final
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.health import Health
 from brokers.adapters.types import ClusterUpdate
+from brokers.db import leases
 from brokers.models import Cluster
-from brokers.utils import leases
 from monitoring import heartbeats
 from monitoring.alerts.rules.evaluate import MetricsSnapshot
 from monitoring.timeseries import backups, store

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from brokers.adapters.interfaces.clients import SLOW_AFTER_S, STUCK_AFTER_S, Consumer
 from brokers.adapters.types import DiscardReason, Queue
-from brokers.utils.naming import escape_for_storage
+from brokers.text.naming import escape_for_storage
 from monitoring.timeseries.live import (
     MAX_WAIT_S,
     MIN_BACKLOG_S,

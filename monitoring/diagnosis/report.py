@@ -14,7 +14,7 @@ from django.utils.translation import gettext_noop as _
 from brokers.adapters.types import DiscardReason, QueueKey
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
-from brokers.utils.formatting import duration, number, rate, rate_limit
+from brokers.text.formatting import duration, number, rate, rate_limit
 from monitoring.diagnosis.causes import Cause, Diagnosis
 
 _CONSUMERS: Final = (_("View consumers"), "queue-consumers")

@@ -24,8 +24,8 @@ from brokers.framework.live.colors import series_colors
 from brokers.framework.operations import MAX_SCANNED_OPERATIONS, requirements_of, visible_operations
 from brokers.models import Cluster, Event, Operation
 from brokers.templatetags.formatting import STATUS_STYLES
-from brokers.utils.formatting import UNKNOWN, duration, number
-from brokers.utils.naming import queue_name
+from brokers.text.formatting import UNKNOWN, duration, number
+from brokers.text.naming import queue_name
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.views import filters
 from monitoring.alerts.views.active import VIEW_ALERTS

@@ -15,8 +15,8 @@ from django.utils.translation import gettext as _
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import streaming_download
 from brokers.models import Cluster
-from brokers.utils.authorization import VIEW
-from brokers.utils.formatting import duration
+from brokers.permissions.authorization import VIEW
+from brokers.text.formatting import duration
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.views.active import VIEW_ALERTS
 from monitoring.alerts.views.detail import CHART_TIME_AFTER, CHART_TIME_BEFORE

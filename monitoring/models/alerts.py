@@ -14,9 +14,9 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.types import CONSOLE_VHOST
+from brokers.db.name_fields import EscapedJSONField
 from brokers.models import Cluster
 from brokers.patterns.wildcards import matcher
-from brokers.utils.name_fields import EscapedJSONField
 
 BACKLOG_METRIC_PREFIXES: Final = (
     "ready", "unacked", "depth", "oldest_age", "wait", "limit_share", "utilisation", "ack_rate", "deliver_rate",

@@ -20,7 +20,7 @@ from django.db.models import Exists, F, OuterRef, Q, QuerySet
 from django.db.models.functions import Least
 from django.utils import timezone
 
-from brokers.utils import leases
+from brokers.db import leases
 from monitoring.models import Alert, Channel, Delivery, Notification
 from monitoring.notifications import rate_limits
 from monitoring.notifications.message import AlertMessage, DeliveryError, compose

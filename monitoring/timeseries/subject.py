@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from brokers.adapters.types import QueueKey
-from brokers.utils.naming import escape_for_storage, unescape_stored
+from brokers.text.naming import escape_for_storage, unescape_stored
 
 _SEPARATOR: Final = ": "
 

@@ -9,7 +9,7 @@ from django.views import View
 
 from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 
 class AllClustersView(PermissionRequiredMixin, View):

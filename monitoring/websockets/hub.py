@@ -24,7 +24,7 @@ from brokers.framework.live.page import Page, Renderer
 from brokers.framework.live.state import Delta
 from brokers.framework.live.watcher import get_watcher
 from brokers.models import Event, Masking, Operation
-from brokers.utils.permission_scope import Scope
+from brokers.permissions.permission_scope import Scope
 from monitoring.models import Alert, Delivery, Notification
 
 logger = logging.getLogger(__name__)

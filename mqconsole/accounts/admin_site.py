@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse, reverse_lazy
 
 from brokers.framework.ui.reauthentication import StepUpRequest
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from mqconsole.accounts import reauthentication
 
 HIDDEN_MODELS: Final = (

@@ -11,7 +11,7 @@ from django.urls import URLPattern, URLResolver
 from django.utils.deprecation import MiddlewareMixin
 
 from brokers.framework.ui.base import ClusterView
-from brokers.utils.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
+from brokers.permissions.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
 
 Route = TypeVar("Route", URLPattern, URLResolver)
 

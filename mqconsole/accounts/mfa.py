@@ -20,7 +20,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.translation import gettext as _
 
-from brokers.utils.encrypted_fields import decrypt, encrypt, is_encrypted
+from brokers.db.encrypted_fields import decrypt, encrypt, is_encrypted
 from mqconsole.accounts import throttle
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User

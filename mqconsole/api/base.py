@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from brokers.framework.ui.base import authorized_cluster, page_requirements
 from brokers.models import Cluster
-from brokers.utils.naming import map_strings
+from brokers.text.naming import map_strings
 from mqconsole.accounts.client_ip import client_address, network_of
 from mqconsole.accounts.mfa import needs_second_factor_setup
 from mqconsole.accounts.models import ApiToken

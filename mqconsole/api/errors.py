@@ -14,7 +14,7 @@ from ninja.parser import Parser
 from pydantic import Field
 
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
-from brokers.utils.authorization import AccessDenied
+from brokers.permissions.authorization import AccessDenied
 from mqconsole.accounts.throttle import MINUTE_S
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, ResponseSchema
 

@@ -10,8 +10,8 @@ from typing import Final
 from django.db.models import Q, QuerySet
 from django.utils.dateparse import parse_datetime
 
-from brokers.utils import csv_export
-from brokers.utils.text_search import search_filter
+from brokers.db.text_search import search_filter
+from brokers.text import csv_export
 from mqconsole.audit.models import Event
 
 COLUMNS: Final = (

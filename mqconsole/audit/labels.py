@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from django.utils.translation import gettext, gettext_lazy
 
-from brokers.utils.operation_labels import format_target, operation_title
+from brokers.text.operation_labels import format_target, operation_title
 from mqconsole.audit.chain import OPERATION_STATE_PREFIX
 from mqconsole.audit.models import Event
 

@@ -16,7 +16,7 @@ from brokers.framework.live.table import clean_page_param, paginate_queryset
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from mqconsole.audit import chain, export, labels
 from mqconsole.audit.chain import OPERATION_STATE_PREFIX
 from mqconsole.audit.models import Event

@@ -8,7 +8,7 @@ from pathlib import Path
 from brokers.embedded.engine import json_log
 from brokers.embedded.engine.safe_log import escape_field as escape_field
 from brokers.environment import env
-from brokers.utils.trace_context import operation_id, request_id
+from brokers.trace_context import operation_id, request_id
 
 
 def process_name() -> str:

@@ -15,7 +15,7 @@ from django.views import View
 from brokers.framework.live.table import TablePage
 from brokers.framework.ui import client_snippets
 from brokers.models import Cluster
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 
 
 class StyleguideView(PermissionRequiredMixin, View):

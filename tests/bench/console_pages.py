@@ -12,7 +12,7 @@ from itertools import cycle, islice
 from typing import Any
 from urllib.parse import urlencode
 
-from brokers.utils.naming import NameConverter, dom_id
+from brokers.text.naming import NameConverter, dom_id
 from tests.bench.console_load import active_queues
 from tests.bench.console_sockets import BrowserPool
 from tests.bench.processes import cpu_seconds

@@ -10,7 +10,7 @@ from typing import Literal
 import pytest
 from playwright.sync_api import Page, expect
 
-from brokers.utils.formatting import UNKNOWN
+from brokers.text.formatting import UNKNOWN
 from tests.browser.clicks import at_most_clicks
 from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import declare

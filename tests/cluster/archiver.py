@@ -15,9 +15,9 @@ def main() -> None:
     django.setup()
     from brokers.adapters.embedded.cluster import EmbeddedCluster
     from brokers.adapters.errors import ClusterError
-    from brokers.features.backups.archive.store import ArchiveStore
-    from brokers.features.backups.archive.writer import Archiver, ArchiveSettings
-    from brokers.features.backups.keys import Keys
+    from brokers.backup_storage.archive.store import ArchiveStore
+    from brokers.backup_storage.keys import Keys
+    from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 
     home, store, name = sys.argv[1:]
     archiver = Archiver(EmbeddedCluster(Path(home)), name, "local", Keys.load(), ArchiveStore(store))

@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.backup_storage.archive.manifest_writer import verify_archive_identity
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.keys import Keys
+from brokers.embedded.archiver import runner as archives
 from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.background import start_in_background, stop_in_background
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
-from brokers.features.backups.archive import runner as archives
-from brokers.features.backups.archive.manifest_writer import verify_archive_identity
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.restore_queue import RestoreQueue
 from brokers.framework.operations import runner
 from brokers.models import Archive
@@ -61,7 +61,7 @@ def archiver_pids(home: Path) -> list[int]:
     pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # The process has exited.
-            if f"backups.archive\0{home}\0".encode() in path.read_bytes():
+            if f"embedded.archiver\0{home}\0".encode() in path.read_bytes():
                 pids.append(int(path.parent.name))
     return pids
 
@@ -112,7 +112,7 @@ def start_archiver(settings: Any) -> Iterator[StartArchiver]:
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(home: Path | None = None, **variables: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "brokers.features.backups.archive", str(home or settings.MQ_HOME)]
+        command = [sys.executable, "-m", "brokers.embedded.archiver", str(home or settings.MQ_HOME)]
         environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "", **variables}
         processes.append(
             subprocess.Popen(command, cwd=PROJECT_ROOT, env=environment, preexec_fn=terminate_with_parent())

@@ -18,20 +18,20 @@ from django.conf import settings
 from django.core.management import call_command
 from django.utils import timezone
 
+from brokers.backup_storage.archive.manifest import ArchiveHead
+from brokers.backup_storage.archive.recovery import ArchiveReader as ArchivedLogs
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.reader import BackupReader as Reader
+from brokers.backup_storage.store import Store
+from brokers.embedded.archiver import writer
+from brokers.embedded.archiver.writer import Archiver
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.features.backups import schedule
-from brokers.features.backups.archive import writer
-from brokers.features.backups.archive.manifest import ArchiveHead
-from brokers.features.backups.archive.recovery import ArchiveReader as ArchivedLogs
 from brokers.features.backups.archive.runner import enable
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.backup import Recovery
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.restore_queue import RestoreQueue
-from brokers.features.backups.reader import BackupReader as Reader
-from brokers.features.backups.store import Store
 from brokers.framework.operations import runner
 from brokers.management.common import run_operation
 from brokers.models import Archive, Backup, Operation

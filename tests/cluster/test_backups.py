@@ -19,12 +19,13 @@ from django.core.management import call_command
 
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.scratch import scratch_cluster
+from brokers.backup_storage import parts
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.methods import ConnectionStartOk
 from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from brokers.features.backups import parts, schedule, writer
+from brokers.features.backups import schedule, writer
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from brokers.features.backups import remote, schedule
-from brokers.features.backups.errors import BackupError, StoreUnavailable
+from brokers.backup_storage import remote
+from brokers.backup_storage.errors import BackupError, StoreUnavailable
+from brokers.backup_storage.store import Store
+from brokers.features.backups import schedule
 from brokers.features.backups.operations.verify import VerifyBackup
-from brokers.features.backups.store import Store
 from brokers.framework.operations import runner, worker
 from brokers.models import Backup, BackupSchedule
 from brokers.models import Cluster as Row

@@ -10,7 +10,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM
-from brokers.embedded.engine.management.links.supervisor import MAX_IDLE_LINKS
+from brokers.embedded.engine.links.supervisor import MAX_IDLE_LINKS
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.clients import channel_on, get
 from tests.cluster.ctl.runner import Ctl

@@ -11,7 +11,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import without_link_resources
-from brokers.embedded.engine.management.links.shovel import CHECKPOINT_INTERVAL_S
+from brokers.embedded.engine.links.shovel import CHECKPOINT_INTERVAL_S
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.shovels import FULL_AT_TWO, PREFETCH, Queue, Scenarios, Shovel, uri_of

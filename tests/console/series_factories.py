@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable, Mapping
 
 from brokers.adapters.types import Node, Queue
+from brokers.db import leases
 from brokers.models import Cluster
-from brokers.utils import leases
 from monitoring.models import LatestValues
 from monitoring.timeseries.collector import lease
 from monitoring.timeseries.collector.downsampling import Downsampler

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.features.backups.errors import BackupError
-from brokers.utils.encrypted_fields import decrypt, encrypt
+from brokers.backup_storage.errors import BackupError
+from brokers.db.encrypted_fields import decrypt, encrypt
 from mqconsole import pre_release_database
 from mqconsole.accounts.models import ProviderGrant
 from tests.timeouts import WAIT_TIMEOUT_S

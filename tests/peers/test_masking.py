@@ -25,18 +25,18 @@ from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelect
 from brokers.adapters.interfaces.messages import body_of
 from brokers.adapters.interfaces.retained import OutcomeFilter
 from brokers.adapters.interfaces.tails import TailSource
+from brokers.bodies.masking import MASK
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, MaskingRule, Operation
-from brokers.utils.authorization import VIEW
-from brokers.utils.masking import MASK
+from brokers.permissions.authorization import VIEW
 from mqconsole.accounts.models import ApiToken, User
 from tests.peers import test_message_content
 from tests.peers.operation_runner import Trial
 from tests.peers.test_rabbitmq_dead_letter_pages import submit_operation
 from tests.timeouts import until
-from tests.unit.utils.test_masking import CARD
+from tests.unit.bodies.test_masking import CARD
 from tests.url_patterns import path_of, patterns
 
 trial = test_message_content.trial

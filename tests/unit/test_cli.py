@@ -12,7 +12,7 @@ from django.core.management import get_commands
 from django.test import override_settings
 
 from brokers.embedded.engine import __version__
-from brokers.utils.installation import format_join_command, format_upgrade_command
+from brokers.text.installation import format_join_command, format_upgrade_command
 from mqconsole import cli, paths
 from tests.cluster.harness import free_base_port, free_port
 from tests.timeouts import WAIT_TIMEOUT_S

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from brokers.adapters.errors import RequestRejected
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 CONVERTED_TYPE: Final = "amqp-1.0"
 """The ``type`` property of a message whose body has no AMQP 0-9-1 equivalent."""

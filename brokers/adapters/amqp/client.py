@@ -1,6 +1,6 @@
 """A small blocking AMQP 0-9-1 client: one connection with one channel, for one thread.
 
-The peer is untrusted. ``brokers.utils.safe_http`` decides which addresses are allowed. Frame sizes, body
+The peer is untrusted. ``brokers.network.safe_http`` decides which addresses are allowed. Frame sizes, body
 sizes and message counts are checked before memory is allocated, and every wait has a deadline, however slowly
 data arrives. A protocol violation closes the connection immediately, and non-AMQP responses are never shown
 to users.
@@ -36,9 +36,9 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     property_offset,
 )
-from brokers.utils import safe_http
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.network import safe_http
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 REPLY_TIMEOUT_S: Final = 10.0
 """The timeout for a reply, and for the whole connection handshake."""

@@ -20,7 +20,7 @@ from brokers.embedded.engine.control.definitions import (
 )
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE, TRAFFIC_CONTROL_ARGUMENTS
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 CLASSIC_ONLY_ARGUMENTS: Final = frozenset({"x-max-priority", "x-queue-mode", "x-queue-master-locator"})
 """Arguments that quorum queues reject."""

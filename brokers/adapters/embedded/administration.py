@@ -11,7 +11,7 @@ from brokers.adapters.embedded.management import InProcessManagement
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import User, VHost
 from brokers.embedded.engine.control import api
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class EmbeddedAdministration(SharedAdministration):

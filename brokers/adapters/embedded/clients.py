@@ -17,7 +17,7 @@ from brokers.adapters.interfaces.clients import (
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.types import QueueKey
 from brokers.embedded.engine.control import api
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class EmbeddedClients(ControlCalls, Clients):

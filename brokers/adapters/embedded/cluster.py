@@ -89,8 +89,8 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor import amqp_tunnel, console_host
 from brokers.embedded.supervisor.attach import is_attached
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 _INITIAL_RETRY_DELAY_S: Final = 0.25
 _MAX_RETRY_DELAY_S: Final = 5.0

@@ -30,7 +30,7 @@ from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
 from brokers.embedded.engine.core.metadata.policies import check_limits, check_policy
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
 from brokers.embedded.engine.core.routing.tables import TABLES
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20
 LEADER_TIMEOUT_S: Final = 5.0

@@ -19,7 +19,7 @@ from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.routing import find_routes
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 _CONSOLE: Final = User(CONSOLE_USER, ("administrator",), frozenset())
 

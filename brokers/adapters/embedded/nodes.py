@@ -28,8 +28,8 @@ from brokers.embedded.engine.log_files import log_dir, read_node_log
 from brokers.embedded.engine.peer_list import configured_peers
 from brokers.embedded.supervisor.attach import is_attached
 from brokers.embedded.supervisor.home import HomeLock
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 SERVING_STATES: Final = ("running", "draining")
 NO_LOCAL_NODES: Final = gettext_noop(

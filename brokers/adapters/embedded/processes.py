@@ -14,7 +14,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.nodes import Process
 from brokers.adapters.types import Fault
 from brokers.embedded.engine.processes import node_name, running_nodes
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_PAUSE_S: Final = 30
 """A paused node is resumed after this time, even if the process that paused it has died."""

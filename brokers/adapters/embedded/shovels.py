@@ -24,7 +24,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, ParameterRow
 from brokers.embedded.engine.core.links.definitions import parse_link
 from brokers.embedded.engine.core.links.uri import redact_uris
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class EmbeddedShovels(ControlCalls, Shovels):

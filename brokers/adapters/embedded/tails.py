@@ -7,7 +7,7 @@ import secrets
 from brokers.adapters.embedded.calls import Call, ControlCalls
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.embedded.engine.control import api
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class EmbeddedTail(ControlCalls, Tail):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from brokers.embedded.engine.control.text_codes import TEMPLATES, CodedText
-from brokers.utils.translatable import gettext
+from brokers.text.translatable import gettext
 
 
 def translatable(text: str) -> str:

@@ -24,7 +24,7 @@ from brokers.adapters.types import (
     QueueKey,
     SiteRole,
 )
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 if TYPE_CHECKING:
     from brokers.adapters.amqp.client import AmqpClient

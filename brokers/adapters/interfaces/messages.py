@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_J
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import MAX_DECODED_BYTES as MAX_DECODED_BYTES
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap as SearchGap
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 DEFAULT_PREVIEW_BYTES: Final = 64 * 1024
 """The default number of body bytes to show."""

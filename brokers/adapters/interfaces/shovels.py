@@ -11,7 +11,7 @@ from urllib.parse import quote
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.content import Definitions
 from brokers.embedded.engine.core.links.uri import AmqpUri, redact_uris
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 PREFETCH: Final = 500
 """The prefetch count of a shovel. Up to this many messages can be duplicated if it is interrupted."""

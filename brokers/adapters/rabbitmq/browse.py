@@ -24,8 +24,8 @@ from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import STREAM_PEEK_UNSUPPORTED
 from brokers.embedded.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 MIN_SAFE_DELIVERY_LIMIT: Final = 1_000_000
 """The lowest delivery limit that allows browsing. A requeue loop can exceed a lower limit within minutes."""

@@ -30,9 +30,9 @@ from brokers.adapters.rabbitmq import publishers
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.protocols import AMQP_1_0, is_channelless, protocol_of
 from brokers.adapters.rabbitmq.rows import message_rate, rate
+from brokers.adapters.statistics import total
 from brokers.adapters.types import QueueKey
-from brokers.utils.statistics import total
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_REASON_BYTES: Final = 200
 """The maximum length of a connection's close reason. AMQP allows 255 bytes, including RabbitMQ's own prefix."""

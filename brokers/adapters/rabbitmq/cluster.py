@@ -88,8 +88,8 @@ from brokers.adapters.types import (
     QueueKey,
 )
 from brokers.adapters.unknown import UnknownCluster
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 POLL_INTERVAL_S: Final = 5.0
 """The polling interval, which matches the interval at which RabbitMQ refreshes its statistics."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 TRANSPORTS: Final = ("local", "ssh", "kubectl", "docker")
 COMMAND_TIMEOUT_S: Final = 60.0

@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response, not_rabbitmq_error
 from brokers.adapters.types import ConnectionTest
-from brokers.utils import safe_http
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.network import safe_http
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 REQUEST_TIMEOUT_S: Final = 5.0
 """The timeout for each request of a connection test. It is short because a user is waiting for the result."""

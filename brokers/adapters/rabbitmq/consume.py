@@ -11,7 +11,7 @@ from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_READ_MESSAGES: Final = 50_000
 """The maximum number of messages that are read from the head of one queue."""

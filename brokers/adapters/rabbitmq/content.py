@@ -57,7 +57,7 @@ from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.entries import message_prefix, split_messages
 from brokers.embedded.engine.core.queue.restore import RESTORED_FROM, encode_restored_from_field
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 DEFINITIONS_TIMEOUT_S: Final = 60.0
 """The timeout for exporting or importing definitions. Declaring 5,000 queues takes about six seconds."""

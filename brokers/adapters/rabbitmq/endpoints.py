@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
-from brokers.utils import safe_http
-from brokers.utils.translatable import gettext as _
+from brokers.network import safe_http
+from brokers.text.translatable import gettext as _
 
 MAX_URLS: Final = 16
 """The maximum number of URLs per cluster. Validation needs a DNS lookup for each."""

@@ -27,7 +27,7 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import applications
 from brokers.embedded.engine.core.links.uri import redact_uris
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 CHECK_TIMEOUT_S: Final = 6.0
 """The time for all checks together. Alert evaluation waits only slightly longer for a cluster."""

@@ -14,7 +14,7 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.adapters.rabbitmq.model import build_vhost_model, unpredictable_exchange_type
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.types import Queue, QueueKey
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
 """A history stream's name is this prefix followed by the queue's name."""

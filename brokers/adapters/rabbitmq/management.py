@@ -1,6 +1,6 @@
 """The client for RabbitMQ's management API.
 
-The server is untrusted. ``brokers.utils.safe_http`` decides which addresses are allowed, responses are
+The server is untrusted. ``brokers.network.safe_http`` decides which addresses are allowed, responses are
 limited in time and size, and a response that is not RabbitMQ's is never shown to users.
 """
 
@@ -17,9 +17,9 @@ from urllib.parse import quote, urlencode, urlsplit
 from brokers.adapters.compat.administration import Item
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
-from brokers.utils import safe_http
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.network import safe_http
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """The timeout for one management API request. A node with 10,000 queues responds in about one second."""

@@ -27,7 +27,7 @@ from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.types import QueueKey
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_PEEK_DEPTH: Final = 500
 """The maximum number of messages that can be browsed. Reading one requires fetching all messages before it."""

@@ -35,8 +35,8 @@ from brokers.adapters.rabbitmq.unsupported import (
     unsupported_for_release,
 )
 from brokers.adapters.types import ClusterUpdate, Node, Queue, QueueKey
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 REBALANCE_TIMEOUT_S: Final = 10.0
 """How long ``rebalance`` waits for RabbitMQ to transfer leaders."""

@@ -17,7 +17,7 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.adapters.rabbitmq.rows import message_rate
 from brokers.adapters.types import QueueKey
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_EXCHANGE_REQUESTS: Final = 10
 """The maximum number of a queue's exchanges whose publishers are listed. Each takes an HTTP request."""

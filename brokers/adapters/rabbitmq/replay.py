@@ -25,8 +25,8 @@ from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 STEP_DURATION_S: Final = 2.0
 """How long each status request advances the replay."""

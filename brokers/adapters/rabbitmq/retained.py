@@ -36,7 +36,7 @@ from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.message_codec import message_to_json
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.search import MessageSearch
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 SEARCH_TIMEOUT_S: Final = 2.0
 """The time that one page may spend searching."""

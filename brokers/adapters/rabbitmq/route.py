@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.routing.router import check_sender_routes, sender_routes
 from brokers.embedded.engine.core.routing.tracing import RoutingStep as Traced
 from brokers.embedded.engine.core.routing.tracing import Trace, trace, trace_dead_letter
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 def route(vhost: VHost, exchange: str, routing_key: str, headers: Mapping[str, object]) -> RoutingResult:

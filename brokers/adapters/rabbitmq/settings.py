@@ -8,7 +8,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from brokers.adapters.rabbitmq.commands import Commands
-from brokers.utils import safe_http
+from brokers.network import safe_http
 
 
 class InvalidSettings(ValueError):

@@ -14,7 +14,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, LinkKey, 
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 _URI_VHOST: Final = re.compile(r"//[^/?]*/([^?]+)")
 _LINK_TARGET: Final = re.compile(r"/(queue|exchange)s/([^/]+)")

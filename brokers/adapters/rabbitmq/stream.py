@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.embedded.engine.core.amqp.table import Timestamp
-from brokers.utils import safe_http
-from brokers.utils.translatable import gettext as _
+from brokers.network import safe_http
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.amqp import methods
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.messages.sampling import MAX_BUFFERED_BYTES, Sampler
 from brokers.embedded.engine.core.messages.search import MessageSearch
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 QUEUE_PREFIX: Final = "mqconsole.tail."
 TAILABLE_TYPES: Final = ("direct", "fanout", "topic", "headers")

@@ -42,7 +42,7 @@ from brokers.embedded.engine.core.messages.table_values import canonical_json
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.router import get_alternate_exchange
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 WITHOUT_STATS: Final = {"disable_stats": "true"}
 """Query parameters that omit statistics, which makes listing thousands of queues cheap for RabbitMQ."""

@@ -12,7 +12,7 @@ from brokers.adapters.compat.releases import (
     parse_release,
 )
 from brokers.adapters.types import Capability
-from brokers.utils.translatable import gettext_noop as _
+from brokers.text.translatable import gettext_noop as _
 
 TRANSFER_UNSUPPORTED: Final = _(
     "RabbitMQ's management API cannot transfer the leadership of a single queue. Let the console run RabbitMQ's "

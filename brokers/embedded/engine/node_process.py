@@ -23,6 +23,7 @@ from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.links.api import RECONCILE_INTERVAL_S, LinksApi
 from brokers.embedded.engine.management.admin import AdminApi
 from brokers.embedded.engine.management.api import NodeApi
 from brokers.embedded.engine.management.archive_lease import ArchiveLeaseApi
@@ -39,7 +40,6 @@ from brokers.embedded.engine.management.delayed_messages import DelayedApi
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.forced_recovery import ForcedRecoveryApi
 from brokers.embedded.engine.management.history import HistoryApi
-from brokers.embedded.engine.management.links.api import LinksApi
 from brokers.embedded.engine.management.log_source import LogSource
 from brokers.embedded.engine.management.message_groups import MessageGroupsApi
 from brokers.embedded.engine.management.messages import MessagesApi
@@ -53,9 +53,6 @@ from brokers.embedded.engine.management.redrive import RedriveApi
 from brokers.embedded.engine.management.replay import ReplayApi, RetentionLeaseApi
 from brokers.embedded.engine.management.rotation import RotationApi
 from brokers.embedded.engine.management.salvage import SalvageApi
-from brokers.embedded.engine.management.standby.queues import StandbyQueues
-from brokers.embedded.engine.management.standby.roles import SiteApi
-from brokers.embedded.engine.management.standby.source import SourceApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
@@ -108,12 +105,17 @@ from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase, Scheduler
 from brokers.embedded.engine.node.shares import Shares
 from brokers.embedded.engine.node.site_guard import SiteGuard
+from brokers.embedded.engine.standby.queues import StandbyQueues
+from brokers.embedded.engine.standby.roles import SiteApi
+from brokers.embedded.engine.standby.source import SourceApi
 from brokers.embedded.engine.storage.errors import LogFull
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from brokers.environment import env
 
 SHUTDOWN_TIMEOUT_S = 3.0
 """Maximum time that a shutdown waits for leadership transfers and pending acknowledgements."""
+SITE_PAUSE_S = 0.01
+"""The pause after each step of the site's coordinator, which itself waits for work."""
 MAX_TURN_S = 0.02
 """Maximum duration of one loop iteration, after which the sockets and the peers' heartbeats are read again."""
 
@@ -376,18 +378,12 @@ class Node:
         self.sites = sites = SiteApi(*layers, credentials, source, standby_queues)
         self.links = LinksApi(*layers, self.listener)
         self.api = NodeApi(
-            *layers,
-            machines,
-            self.draining,
-            view,
-            nodes,
-            scrub,
-            surplus,
-            request_shutdown,
-            traffic,
-            sites,
-            self.links,
+            *layers, machines, self.draining, view, nodes, scrub, surplus, request_shutdown, traffic
         )
+        self.api.periodic_work += [
+            (self.links.reconcile, RECONCILE_INTERVAL_S),
+            *((work, SITE_PAUSE_S) for work in (sites.keep_contact, sites.follow, sites.advance)),
+        ]
         self.control = ControlServer(
             self.api,
             credentials.secrets,

@@ -39,7 +39,7 @@ from brokers.embedded.http_api.messages import (
 )
 from brokers.embedded.http_api.routing import Route
 from brokers.environment import DEFAULT_MAX_BODY_BYTES
-from brokers.utils.fair_budget import BudgetExceeded
+from brokers.network.fair_budget import BudgetExceeded
 
 BODY_COPIES: Final = 4
 """A body is held as bytes, as text, as parsed strings and as a control call."""

@@ -16,7 +16,7 @@ from starlette.types import Scope, Send
 from brokers.embedded.http_api.console.proxy import CONNECTION
 from brokers.embedded.http_api.gateway import RequestAbandoned
 from brokers.environment import DEFAULT_MAX_BODY_BYTES
-from brokers.utils.fair_budget import FairBudget, FairSemaphore
+from brokers.network.fair_budget import FairBudget, FairSemaphore
 
 T = TypeVar("T")
 

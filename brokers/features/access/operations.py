@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import Permission, TopicPermission, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.statistics import total
 from brokers.adapters.types import MAX_BYTES, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
 from brokers.framework.operations.base import (
@@ -32,10 +33,9 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
-from brokers.utils.formatting import size
-from brokers.utils.statistics import total
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import size
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.text.translatable import gettext as _
 
 LIMITS: Final = ("max-connections", "max-queues", MAX_BYTES)
 USER_LIMITS: Final = ("max-connections", "max-channels")

@@ -19,7 +19,7 @@ from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content, OpenedQueue, PositionRanges, SourceKey
 from brokers.adapters.types import Queue, Replica
-from brokers.features.backups.selection import BackupScope
+from brokers.backup_storage.selection import BackupScope
 
 logger = logging.getLogger(__name__)
 

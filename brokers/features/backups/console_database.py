@@ -19,16 +19,16 @@ from django.apps import apps
 from django.conf import settings
 from django.db import connection
 
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import ConsoleDatabase, Manifest
+from brokers.backup_storage.parts import TARGET_PART_BYTES, get_file, put_file
+from brokers.backup_storage.selection import Selection
+from brokers.backup_storage.store import Store
+from brokers.db.encrypted_fields import key_id
 from brokers.environment import env
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import ConsoleDatabase, Manifest
-from brokers.features.backups.parts import TARGET_PART_BYTES, get_file, put_file
-from brokers.features.backups.selection import Selection
-from brokers.features.backups.store import Store
 from brokers.models import Cluster
-from brokers.utils.encrypted_fields import key_id
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 T = TypeVar("T")
 

@@ -9,14 +9,14 @@ from typing import Final
 from django.utils import timezone
 
 from brokers.adapters.definition_items import SECTIONS, for_backup, is_section
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import DEFINITIONS_FILE, Manifest
+from brokers.backup_storage.parts import put_file
+from brokers.backup_storage.store import Store
 from brokers.features.backups.discovery import import_backup
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import DEFINITIONS_FILE, Manifest
-from brokers.features.backups.parts import put_file
-from brokers.features.backups.store import Store
 from brokers.models import Backup, Cluster
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_FILE_BYTES: Final = 64 << 20
 SCHEMA: Final = {

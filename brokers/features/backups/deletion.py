@@ -7,11 +7,11 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from brokers.adapters.errors import ClusterError
-from brokers.features.backups.errors import BackupError
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.store import Store
 from brokers.features.backups.integrity import check_backups, verify_newest
-from brokers.features.backups.store import Store
 from brokers.models import Backup, BackupSchedule, Operation
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from django.db import transaction
 
 from brokers.adapters.errors import ClusterError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import Manifest, read_manifest
-from brokers.features.backups.store import Store
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import Manifest, read_manifest
+from brokers.backup_storage.store import Store
 from brokers.models import Backup, BackupQueue, Cluster
 
 

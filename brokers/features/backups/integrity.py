@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from brokers.features.backups.errors import BackupError, StoreFailed, StoreUnavailable
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import MANIFEST_FILE, read_manifest
-from brokers.features.backups.parts import fetch_verified
-from brokers.features.backups.store import Store
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import MANIFEST_FILE, read_manifest
+from brokers.backup_storage.parts import fetch_verified
+from brokers.backup_storage.store import Store
 from brokers.models import Backup, Cluster
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

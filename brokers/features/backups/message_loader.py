@@ -13,9 +13,9 @@ from typing import Final
 
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.interfaces.content import MAX_POSITION, BatchPosition, Content, SourceKey
-from brokers.features.backups.manifest import SavedQueue
-from brokers.features.backups.parts import batch_message_blocks, clip_blocks
-from brokers.features.backups.reader import BackupReader
+from brokers.backup_storage.manifest import SavedQueue
+from brokers.backup_storage.parts import batch_message_blocks, clip_blocks
+from brokers.backup_storage.reader import BackupReader
 
 MAX_BATCH_BYTES: Final = 1 << 20
 """Max size of one write to a queue. A single block of messages may exceed it."""

@@ -12,8 +12,8 @@ from brokers.adapters.definition_items import Item, definitions_of, items_of
 from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.types import CONSOLE_VHOST
-from brokers.features.backups.errors import BackupError
-from brokers.utils.translatable import gettext
+from brokers.backup_storage.errors import BackupError
+from brokers.text.translatable import gettext
 
 QualifiedName = tuple[str, str]
 """The virtual host and name as they appear in the backup."""

@@ -9,7 +9,7 @@ from brokers.adapters.definition_items import Definitions, Item, Row, extract_po
 from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
-from brokers.features.backups.manifest import SavedQueue
+from brokers.backup_storage.manifest import SavedQueue
 from brokers.features.backups.renaming import Renaming
 
 

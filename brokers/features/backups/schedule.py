@@ -14,17 +14,17 @@ from django.db.models import Q, QuerySet
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.selection import Selection
 from brokers.features.backups.deletion import prune
-from brokers.features.backups.errors import BackupError
 from brokers.features.backups.integrity import check_backups
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.verify import VerifyBackup
-from brokers.features.backups.selection import Selection
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import OperationType, Plan
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
-from brokers.utils.formatting import size
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import size
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

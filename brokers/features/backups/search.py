@@ -9,8 +9,8 @@ from typing import Any
 from brokers.adapters.entries import split_messages
 from brokers.adapters.exported_messages import to_exported
 from brokers.adapters.interfaces.messages import MessageSearch
-from brokers.features.backups.reader import BackupReader, select_queues
-from brokers.features.backups.selection import Selection
+from brokers.backup_storage.reader import BackupReader, select_queues
+from brokers.backup_storage.selection import Selection
 
 
 def search_backup(

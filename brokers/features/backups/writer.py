@@ -31,10 +31,8 @@ from brokers.adapters.interfaces.content import MAX_POSITION, MAX_STATISTICS_AGE
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.stream_gaps import Gap, clip, count_messages, describe_gaps, merge
 from brokers.adapters.types import Queue
-from brokers.features.backups import console_database
-from brokers.features.backups.consistent_cut import take_consistent_cut
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import (
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import (
     DEFINITIONS_FILE,
     ConsoleDatabase,
     File,
@@ -44,11 +42,13 @@ from brokers.features.backups.manifest import (
     position_at,
     unavailable_queue_entry,
 )
-from brokers.features.backups.parts import TARGET_PART_BYTES, part_path, put_blocks, put_file
-from brokers.features.backups.selection import BackupScope, Selection
-from brokers.features.backups.store import Store
+from brokers.backup_storage.parts import TARGET_PART_BYTES, part_path, put_blocks, put_file
+from brokers.backup_storage.selection import BackupScope, Selection
+from brokers.backup_storage.store import Store
+from brokers.features.backups import console_database
+from brokers.features.backups.consistent_cut import take_consistent_cut
 from brokers.models import Backup, BackupQueue
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_PENDING_PARTS: Final = 2
 """Message files that are compressed and stored concurrently while the next ones are read."""

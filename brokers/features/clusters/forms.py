@@ -13,8 +13,8 @@ from django.utils.translation import gettext_lazy
 from brokers import adapters
 from brokers.adapters.rabbitmq import endpoints
 from brokers.adapters.rabbitmq.commands import Commands
+from brokers.db.encrypted_fields import mask_secrets
 from brokers.models import Cluster
-from brokers.utils.encrypted_fields import mask_secrets
 
 MAX_URLS_LENGTH: Final = 4000
 

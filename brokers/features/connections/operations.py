@@ -14,8 +14,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.listing import ALL, all_rows
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, Report
 from brokers.framework.operations.parameters import Internal, Name, Parameters
-from brokers.utils.translatable import format_plural, gettext_lazy
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import format_plural, gettext_lazy
+from brokers.text.translatable import gettext as _
 
 CLOSE_TIMEOUT_S: Final = 40.0
 """RabbitMQ lists an AMQP 1.0 connection as running for up to 30 s if the client does not answer the close frame."""

@@ -21,7 +21,7 @@ from brokers.framework.live.table import Column, Table
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 _STATES: Final = {
     "running": gettext_lazy("running"),

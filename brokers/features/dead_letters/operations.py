@@ -64,11 +64,11 @@ from brokers.framework.operations.parameters import (
 from brokers.framework.operations.risks import is_accepted, risks_of_alterations
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy, join_texts, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy, join_texts, ngettext
+from brokers.text.translatable import gettext as _
 
 MAX_BATCH_MESSAGES: Final = 2000
 """Max number of messages that one request to the broker redrives or discards."""

@@ -25,6 +25,16 @@ from brokers.adapters.interfaces.dead_letters import (
 )
 from brokers.adapters.interfaces.messages import body_of
 from brokers.adapters.types import Queue, QueueKey
+from brokers.bodies.editable_body import (
+    MAX_TEXT_BYTES,
+    EditableBody,
+    check_compression,
+    decode_base64,
+    encode_text,
+    encoding_of,
+    normalize_newlines,
+)
+from brokers.bodies.json_text import InexactNumber, exact_float
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.framework.live.page import PollingPage
@@ -48,18 +58,8 @@ from brokers.framework.ui.message_display import (
     with_previews,
 )
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.utils.authorization import VIEW
-from brokers.utils.editable_body import (
-    MAX_TEXT_BYTES,
-    EditableBody,
-    check_compression,
-    decode_base64,
-    encode_text,
-    encoding_of,
-    normalize_newlines,
-)
-from brokers.utils.json_text import InexactNumber, exact_float
-from brokers.utils.naming import queue_name
+from brokers.permissions.authorization import VIEW
+from brokers.text.naming import queue_name
 
 logger = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Policy
 from brokers.adapters.types import Capability, DeliveryGate
+from brokers.backup_storage.store import Store
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups import deletion
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
 from brokers.features.backups.operations.verify import PROGRESS_INTERVAL_S, throttle
-from brokers.features.backups.store import Store
 from brokers.features.demo import shop, traffic
 from brokers.features.standby.temporary_site import (
     check_disk_space,
@@ -44,9 +44,9 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import ClusterParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
+from brokers.text.formatting import duration
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
 TRAFFIC_TIMEOUT_S: Final = 60.0
 BREAKER_TIMEOUT_S: Final = 20.0

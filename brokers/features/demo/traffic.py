@@ -17,9 +17,9 @@ from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.db import leases
 from brokers.features.demo import shop
 from brokers.models import Demo
-from brokers.utils import leases
 
 logger = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from brokers.features.drills.probes import PROBE_INTERVAL_S
 from brokers.features.drills.stages import PAUSE_DURATION_S, DrillTarget, Scope
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.models import Cluster, Operation
-from brokers.utils.formatting import duration, millis
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text.formatting import duration, millis
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 MAX_LIMIT_S: Final = 3600.0
 MAX_LOST_PROBES: Final = 1_000_000

@@ -28,9 +28,9 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import queues_led_by
-from brokers.utils.formatting import duration, millis
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy
+from brokers.text.formatting import duration, millis
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy
 
 SUMMED_METRICS: Final = ("confirmed", "delivered", "lost", "duplicated", "unflagged")
 

@@ -22,9 +22,9 @@ from brokers.framework.operations.cluster_checks import (
     queues_led_by,
     transfer_refusal,
 )
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy
-from brokers.utils.translatable import gettext as _
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy
+from brokers.text.translatable import gettext as _
 
 FAULTS: Final = {
     "transfer": gettext_lazy("Transfer leadership"),

@@ -31,7 +31,7 @@ from brokers.framework.live.state import State
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Operation
-from brokers.utils.operation_labels import format_target
+from brokers.text.operation_labels import format_target
 
 MAX_DRILLS_LISTED: Final = 50
 MAX_DRILLS_IN_TRENDS: Final = 300

@@ -11,7 +11,7 @@ from brokers.adapters.health import Link, find_local_vhost
 from brokers.framework.live.graph import Edge, Graph, Vertex
 from brokers.framework.live.state import State
 from brokers.framework.ui.labels import STATUS_STYLES
-from brokers.utils.formatting import abbreviate, rate
+from brokers.text.formatting import abbreviate, rate
 
 
 def links_with_statistics(state: State) -> Iterator[Link]:

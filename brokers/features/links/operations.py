@@ -35,11 +35,11 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names, unsupported_reason
 from brokers.framework.operations.parameters import Internal, JsonObject, LongSecret, Name, VHostParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, Access
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.permissions.authorization import CLUSTER, Access
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 _URI_HELP: Final = "AMQP URIs with credentials, separated by spaces. Default: unchanged."
 

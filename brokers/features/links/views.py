@@ -17,7 +17,7 @@ from brokers.framework.live.state import State
 from brokers.framework.ui.form_values import definition_text
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.queue_dialogs import FormOperationView
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 MAX_ROWS: Final = 500
 """Max number of shovels, and of federation links, on the page. Links that are down are listed first."""

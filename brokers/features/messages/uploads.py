@@ -21,18 +21,18 @@ from django.conf import settings
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.exported_messages import MAX_MESSAGE_BYTES, encode_exported
 from brokers.adapters.types import QueueKey
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import DEFINITIONS_FILE, Manifest, SavedQueue
-from brokers.features.backups.parts import part_path, put_blocks, put_file, split_into_parts
-from brokers.features.backups.reader import BackupReader
-from brokers.features.backups.store import Store
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import DEFINITIONS_FILE, Manifest, SavedQueue
+from brokers.backup_storage.parts import part_path, put_blocks, put_file, split_into_parts
+from brokers.backup_storage.reader import BackupReader
+from brokers.backup_storage.store import Store
 from brokers.framework.operations.base import WRITES_CLUSTER
 from brokers.framework.operations.routing_access import block_has_routing_headers
 from brokers.models import Cluster, Operation
-from brokers.utils.authorization import Access, Resource
-from brokers.utils.formatting import size
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import Access, Resource
+from brokers.text.formatting import size
+from brokers.text.translatable import gettext as _
 
 MAX_UPLOAD_BYTES: Final = 15 << 20
 """The max size of a file that is sent over HTTP. With its form, it fits in the request body of any user."""

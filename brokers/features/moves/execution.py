@@ -35,9 +35,9 @@ from brokers.framework.operations.conservation import (
     record_consumer_presence,
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
-from brokers.utils import plurals
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text import plurals
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 START_TIMEOUT_S: Final = 5.0
 """Time that one poll spends on starting shovels. The next poll starts the remaining ones."""

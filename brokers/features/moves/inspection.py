@@ -23,8 +23,8 @@ from brokers.features.moves.planning import clients_reaching
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, TransferParameters
 from brokers.framework.operations.risks import Risk
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -21,10 +21,10 @@ from brokers.adapters.interfaces.topology import (
 from brokers.adapters.listing import ALL, Query
 from brokers.adapters.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.utils.formatting import duration, size
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import duration, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, ngettext
+from brokers.text.translatable import gettext as _
 
 SHOVEL_MESSAGES_PER_S: Final = 2500
 """Approximate throughput of one shovel."""

@@ -26,9 +26,9 @@ from brokers.features.moves.planning import QueueClients
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Step
 from brokers.framework.operations.cluster_checks import unsupported_reason
 from brokers.framework.operations.parameters import Internal, Name, QueueParameters, VHostParameters
-from brokers.utils import plurals
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop, join_texts
+from brokers.text import plurals
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop, join_texts
 
 POLL_INTERVAL_S: Final = 1.0
 """Minimum interval between progress checks."""

@@ -17,10 +17,10 @@ from brokers.adapters.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, NonNegativeInt, VHostParameters
-from brokers.utils.formatting import format_utc, size
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.text.formatting import format_utc, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 
 def session_queues(vhost: str) -> list[QueueKey]:

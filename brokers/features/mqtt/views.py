@@ -28,7 +28,7 @@ from brokers.framework.ui.form_values import parse_filters, parse_position
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.message_display import MAX_LISTED_BODY_BYTES, MESSAGES_PER_PAGE, with_previews
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.utils.authorization import OPERATE, READ, VIEW, Requirement, Resource
+from brokers.permissions.authorization import OPERATE, READ, VIEW, Requirement, Resource
 
 
 def _session_requirements(permission: str, vhost: str) -> list[Requirement]:

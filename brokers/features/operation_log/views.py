@@ -14,6 +14,7 @@ from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
 from brokers.adapters.types import QueueKey
+from brokers.db.text_search import search_filter
 from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
@@ -42,10 +43,9 @@ from brokers.framework.ui.form_values import (
 from brokers.framework.ui.labels import status_labels
 from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S
 from brokers.models import Cluster, Operation
-from brokers.utils import csv_export
-from brokers.utils.authorization import OPERATE, AccessDenied
-from brokers.utils.operation_labels import operation_title
-from brokers.utils.text_search import search_filter
+from brokers.permissions.authorization import OPERATE, AccessDenied
+from brokers.text import csv_export
+from brokers.text.operation_labels import operation_title
 
 SYSTEM_USER_FILTER: Final = "-"
 """The user filter value for operations that the console started automatically."""

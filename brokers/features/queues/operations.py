@@ -43,12 +43,12 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.routing_access import forwards_messages
-from brokers.utils import plurals
-from brokers.utils.authorization import Access
-from brokers.utils.formatting import size
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import Access
+from brokers.text import plurals
+from brokers.text.formatting import size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.text.translatable import gettext as _
 
 
 class DeclareQueueParameters(QueueParameters):

@@ -16,8 +16,8 @@ from typing import Final, Literal, NamedTuple, get_args
 
 from brokers.adapters.fault_domains import voting_nodes
 from brokers.features.readiness.facts import Copy, Evidence, Facts, Method, Place, Scenario
-from brokers.utils import plurals
-from brokers.utils.translatable import gettext as _
+from brokers.text import plurals
+from brokers.text.translatable import gettext as _
 
 MAX_EVIDENCE_AGE: Final = timedelta(days=30)
 MAX_CONTINUOUS_LAG_S: Final = 60.0

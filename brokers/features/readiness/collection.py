@@ -17,16 +17,16 @@ from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import ClusterUpdate, Queue
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import read_manifest
+from brokers.backup_storage.store import Store
 from brokers.environment import env
 from brokers.features.backups import console_database
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import read_manifest
 from brokers.features.backups.operations.backup import BackUp, Recovery, backs_up_history
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.features.backups.schedule import whole_backups
-from brokers.features.backups.store import Store
 from brokers.features.drills.evidence import drill_verdict
 from brokers.features.drills.operations import Drill
 from brokers.features.messages.operations.replay import ReplayOperation
@@ -34,7 +34,7 @@ from brokers.features.readiness.facts import Copy, Evidence, Facts, Method, Plac
 from brokers.features.readiness.locations import Locator
 from brokers.features.standby.operations.rehearse import Rehearse
 from brokers.models import Backup, Cluster, Operation
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 MAX_SCANNED_OPERATIONS: Final = 200
 MAX_LOG_FRACTION: Final = 0.25

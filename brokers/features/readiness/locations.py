@@ -15,11 +15,11 @@ from django.conf import settings
 
 from brokers.adapters.interfaces.standby import OtherSite
 from brokers.adapters.types import Node
+from brokers.backup_storage import remote
 from brokers.environment import env
-from brokers.features.backups import remote
 from brokers.features.readiness.facts import Place
 from brokers.hardware import device_number, disk_name, machine_boot_id
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -19,10 +19,10 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.framework.operations.base import OperationType, Plan, Report, refuse_if
 from brokers.framework.operations.parameters import NonNegativeInt, Parameters
-from brokers.utils.authorization import ALL_CLUSTERS, Access
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.permissions.authorization import ALL_CLUSTERS, Access
+from brokers.text.formatting import duration
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 TARGET = "the console"
 """The target shown in the operation log. Retention applies to the whole console, not to one cluster."""

@@ -15,7 +15,7 @@ from brokers.framework.live.state import State
 from brokers.framework.operations.base import OperationType
 from brokers.framework.ui.form_values import parse_whole_number
 from brokers.framework.ui.settings_base import AccessControlView, BaseSettingsPage
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 
 TIME_UNITS: Final = {
     "days": (gettext_lazy("days"), 86_400),

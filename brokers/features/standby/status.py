@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite, SiteStatus
 from brokers.features.readiness.locations import site_warning
-from brokers.utils.formatting import duration
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop
+from brokers.text.formatting import duration
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 LAG_REASONS: Final[Mapping[str, str]] = {
     "copying": gettext_noop("copying"),

@@ -15,8 +15,8 @@ from brokers.adapters.errors import ClusterError, ClusterUnavailable, RequestRej
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import QueueKey
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.utils.formatting import size
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import size
+from brokers.text.translatable import gettext as _
 
 POLL_INTERVAL_S: Final = 0.25
 STALL_TIMEOUT_S: Final = 60.0

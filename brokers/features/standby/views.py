@@ -29,7 +29,7 @@ from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Operation
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 LATE_RECOVERY_POINT_S: Final = 30.0
 """The same threshold as in the "standby-lagging" alert rule."""

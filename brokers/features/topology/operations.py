@@ -42,11 +42,11 @@ from brokers.framework.operations.parameters import (
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages
 from brokers.patterns.regex import PatternError, Regex
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, Access
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import CLUSTER, Access
+from brokers.text import plurals
+from brokers.text.formatting import duration
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.text.translatable import gettext as _
 
 
 class ExchangeParameters(QueueParameters):

@@ -31,11 +31,11 @@ from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, QueueKeys
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.patterns.wildcards import matcher
-from brokers.utils import plurals
-from brokers.utils.formatting import duration, rate_limit
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.text import plurals
+from brokers.text.formatting import duration, rate_limit
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 MAX_PAUSE_S: Final = 30 * 86_400
 MAX_REASON_CHARS: Final = 300

@@ -8,7 +8,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_noop as _
 
 from brokers.adapters.types import ResourceOwner, Restriction
-from brokers.utils.naming import queue_name
+from brokers.text.naming import queue_name
 
 _OWNER_TEXTS: Final = {
     "connection": (_("connection {name}"), _("Close the connection, or fix its client.")),

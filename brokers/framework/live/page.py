@@ -30,7 +30,7 @@ from brokers.framework.live.query_cache import CachedResult, query_cache
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
-from brokers.utils.naming import queue_name
+from brokers.text.naming import queue_name
 
 T = TypeVar("T")
 Context = Mapping[str, Any]

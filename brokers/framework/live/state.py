@@ -17,8 +17,8 @@ from brokers.adapters.health import Health
 from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey, SiteRole
 from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.live.ranking import QueueFilter, QueueIndex
-from brokers.utils.change_stream import update_records
-from brokers.utils.permission_scope import Scope
+from brokers.network.change_stream import update_records
+from brokers.permissions.permission_scope import Scope
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from brokers.adapters.interfaces.topology import Binding, Exchange, RoutingResul
 from brokers.adapters.listing import Query
 from brokers.adapters.types import Queue
 from brokers.framework.live.graph import Edge, EdgeKind, Graph, Vertex, VertexKey, connected_to, lay_out
-from brokers.utils.formatting import abbreviate
+from brokers.text.formatting import abbreviate
 
 MIN_QUEUES_TO_COLLAPSE: Final = 10
 """A group of identically connected queues is collapsed from this size."""

@@ -14,7 +14,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import ClusterUpdate
 from brokers.framework.live.history import SAMPLE_INTERVAL_S
 from brokers.framework.live.state import Delta, State
-from brokers.utils.change_stream import Follower
+from brokers.network.change_stream import Follower
 
 logger = logging.getLogger(__name__)
 

@@ -27,8 +27,8 @@ from brokers.adapters.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOperation
 from brokers.models import Cluster, Operation
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
-from brokers.utils.operation_labels import register_operation_types
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
+from brokers.text.operation_labels import register_operation_types
 
 OPERATION_TYPES: dict[str, OperationType] = {}
 """Operation types by name (the value of ``Operation.kind``). Filled by ``discover_operations``."""

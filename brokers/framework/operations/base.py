@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, final
 
 from django.utils.functional import Promise
 
-from brokers import models
+from brokers import models, trace_context
 from brokers.adapters.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
@@ -29,10 +29,9 @@ from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.risks import Risk, risk_refusal, types_of
-from brokers.utils import trace_context
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, UNMASK, Access, Requirement, Resource
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, UNMASK, Access, Requirement, Resource
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 READS_QUEUES: Final = Access(reads=(SELECTED_QUEUES,))
 WRITES_QUEUES: Final = Access(writes=(SELECTED_QUEUES,))

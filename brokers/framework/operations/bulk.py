@@ -29,10 +29,10 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueKeys
 from brokers.framework.operations.readback import FinalProblem
-from brokers.utils import plurals
-from brokers.utils.authorization import Access
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import Access
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 MAX_INLINE_QUEUES: Final = 200
 """Max queues that are processed within the request. Larger selections use ``BackgroundBulkOperation``."""

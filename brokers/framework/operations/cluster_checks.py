@@ -10,9 +10,9 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural
-from brokers.utils.translatable import gettext as _
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural
+from brokers.text.translatable import gettext as _
 
 POLL_INTERVAL_S: Final = 0.4
 """Interval between progress checks."""

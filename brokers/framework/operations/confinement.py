@@ -22,8 +22,8 @@ from brokers.adapters.types import QueueKey
 from brokers.framework.operations import requirements_of
 from brokers.framework.operations.routing_access import block_has_routing_headers, has_routing_headers
 from brokers.models import Operation
-from brokers.utils.authorization import OPERATE
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import OPERATE
+from brokers.text.translatable import gettext as _
 
 
 def adapter_for(operation: Operation) -> Cluster:

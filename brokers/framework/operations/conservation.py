@@ -21,9 +21,9 @@ from brokers.adapters.types import Queue, QueueKey
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.risks import Risk, RiskType
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 STATISTICS_TIMEOUT_S: Final = 7.0
 """Time to wait for queue sizes in the statistics. RabbitMQ emits statistics every 5 s by default."""

@@ -30,7 +30,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
 from brokers.framework.operations.risks import risk_refusal
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 ROUTING_TIMEOUT_S: Final = 2.0
 """Time for tracing routing keys. If that is not enough, every queue behind the exchange counts as a destination."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NotRequired, TypedDict
 
-from brokers.utils.formatting import format_utc
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import format_utc
+from brokers.text.translatable import gettext as _
 
 
 class Filter(TypedDict):

@@ -28,7 +28,7 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema, PydanticCustomError, PydanticOmit, core_schema
 
-from brokers.utils.translatable import gettext_noop
+from brokers.text.translatable import gettext_noop
 
 MAX_NAME_LENGTH: Final = 255
 MAX_LIST_LENGTH: Final = 1000

@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, Self, cast
 
-from brokers.utils.translatable import Text
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import Text
+from brokers.text.translatable import gettext as _
 
 METADATA_TIMEOUT_S: Final = 5.0
 """Time for a committed change to reach the node that the verification queries."""

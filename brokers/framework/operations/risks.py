@@ -8,8 +8,8 @@ from typing import Final
 
 from brokers.adapters.republishing import Alteration, describe_alteration
 from brokers.framework.operations.parameters import Parameters, RiskType
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop, join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop, join_texts
 
 RISK_LABELS: Final[Mapping[RiskType, str]] = {
     "loss": gettext_noop("I accept that messages can be lost"),

@@ -11,6 +11,7 @@ from typing import Any, Final
 from django.db import IntegrityError, transaction
 from django.utils import timezone, translation
 
+from brokers import trace_context
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
@@ -19,9 +20,8 @@ from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Cluster, Operation
-from brokers.utils import trace_context
-from brokers.utils.authorization import OPERATE, Principal, authorize
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import OPERATE, Principal, authorize
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

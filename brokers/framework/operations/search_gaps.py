@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from brokers.adapters.interfaces.messages import MAX_DECODED_BYTES, MAX_JSON_BYTES, SearchGap
-from brokers.utils.translatable import format_plural
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import format_plural
+from brokers.text.translatable import gettext as _
 
 
 def describe_search_gaps(counts: Mapping[str, int]) -> tuple[str, ...]:

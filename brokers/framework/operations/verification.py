@@ -13,8 +13,8 @@ from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem
 from brokers.models import Operation
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import join_texts
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import join_texts
 
 RETRY_TIMEOUT_S: Final = 10.0
 """Time for which the verification is retried while the cluster is unavailable."""

@@ -23,8 +23,7 @@ from brokers.framework.message_audit import Action, record_message_access
 from brokers.framework.ui.downloads import lines_download
 from brokers.framework.ui.reauthentication import StepUpMixin
 from brokers.models import Cluster
-from brokers.utils import csv_export
-from brokers.utils.authorization import (
+from brokers.permissions.authorization import (
     CLUSTER,
     READ,
     SELECTED_QUEUES,
@@ -33,7 +32,8 @@ from brokers.utils.authorization import (
     Requirement,
     authorize,
 )
-from brokers.utils.naming import queue_name
+from brokers.text import csv_export
+from brokers.text.naming import queue_name
 
 
 class ClusterView(StepUpMixin, View):

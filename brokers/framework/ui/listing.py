@@ -15,7 +15,7 @@ from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE, Column, Table, paginate_with
 from brokers.framework.ui.form_values import parse_filters
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 
 def sortable_column(name: str, title: str | Promise, **options: bool) -> Column[Any]:

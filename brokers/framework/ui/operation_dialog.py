@@ -26,8 +26,8 @@ from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_whole_number
 from brokers.framework.ui.parameter_forms import Input, build_parameters, inputs_of, read_form
 from brokers.models import Operation
-from brokers.utils.authorization import AccessDenied, Requirement
-from brokers.utils.operation_labels import format_target
+from brokers.permissions.authorization import AccessDenied, Requirement
+from brokers.text.operation_labels import format_target
 
 MAX_REASON_LENGTH: Final = 300
 MAX_RATE_PER_S: Final = 1_000_000

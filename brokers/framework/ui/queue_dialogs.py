@@ -16,8 +16,8 @@ from brokers.framework.operations.bulk import MAX_BULK_QUEUES, MAX_INLINE_QUEUES
 from brokers.framework.operations.filters import Filter
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.queue_filters import parse_queue_filters, queue_predicates
-from brokers.utils.naming import NameConverter, queue_name
-from brokers.utils.translatable import gettext as _
+from brokers.text.naming import NameConverter, queue_name
+from brokers.text.translatable import gettext as _
 
 MAX_FILTER_QUERY_CHARS: Final = 2000
 MAX_NAMED_QUEUES: Final = 50

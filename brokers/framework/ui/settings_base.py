@@ -9,7 +9,7 @@ from django.http import QueryDict
 
 from brokers.framework.live.page import Page, PollingPage
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.utils.authorization import MANAGE, VIEW
+from brokers.permissions.authorization import MANAGE, VIEW
 
 
 class BaseSettingsPage(Page):

@@ -10,13 +10,13 @@ import msgspec
 from django.core.management.base import CommandError
 from django.utils import timezone
 
+from brokers.backup_storage.archive.coverage import Gap
+from brokers.backup_storage.selection import build_selection
 from brokers.features.backups import deletion
 from brokers.features.backups.archive import runner as archiver
-from brokers.features.backups.archive.coverage import Gap
 from brokers.features.backups.operations.backup import Recovery, gap_scope
 from brokers.features.backups.operations.scheduling import SetArchive
 from brokers.features.backups.operations.verify import VerifyBackup
-from brokers.features.backups.selection import build_selection
 from brokers.framework.operations import runner
 from brokers.management.common import (
     ClusterCommand,
@@ -33,7 +33,7 @@ from brokers.management.common import (
 )
 from brokers.management.options import add_parameter_options
 from brokers.models import Archive, Backup, Cluster, Operation
-from brokers.utils.formatting import format_utc, size
+from brokers.text.formatting import format_utc, size
 
 ARCHIVE_DEFAULTS: Final = {"base_hours": 6, "keep_days": 7}
 

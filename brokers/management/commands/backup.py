@@ -15,11 +15,14 @@ from django.core.management.base import CommandError
 from brokers.adapters.compat.definitions import for_rabbitmq
 from brokers.adapters.definition_items import without_link_resources
 from brokers.adapters.interfaces.messages import MessageSearch
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.reader import BackupReader
+from brokers.backup_storage.selection import Selection, build_selection
+from brokers.backup_storage.store import Store
 from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.discovery import list_unregistered, read_manifests
 from brokers.features.backups.integrity import check_backups
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.backup import AdoptBackups, partial_warnings
 from brokers.features.backups.operations.scheduling import (
     SCHEDULE_LIMITS,
@@ -28,10 +31,7 @@ from brokers.features.backups.operations.scheduling import (
     schedule_values,
 )
 from brokers.features.backups.operations.verify import VerifyBackup
-from brokers.features.backups.reader import BackupReader
 from brokers.features.backups.search import search_backup
-from brokers.features.backups.selection import Selection, build_selection
-from brokers.features.backups.store import Store
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations import runner
 from brokers.framework.operations.search_gaps import describe_search_gaps
@@ -46,8 +46,8 @@ from brokers.management.common import (
 )
 from brokers.management.options import add_parameter_options
 from brokers.models import Backup, Cluster
-from brokers.utils import plurals
-from brokers.utils.naming import queue_name
+from brokers.text import plurals
+from brokers.text.naming import queue_name
 
 PREVIEW_CHARS: Final = 100
 

@@ -7,10 +7,10 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from brokers.backup_storage.selection import build_selection
 from brokers.features.backups.operations.backup import Recovery
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.renaming import parse_rule
-from brokers.features.backups.selection import build_selection
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,

@@ -45,7 +45,7 @@ from brokers.management.common import (
 from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
-from brokers.utils.formatting import duration
+from brokers.text.formatting import duration
 
 POLL_INTERVAL_S: Final = 0.5
 PROGRESS_INTERVAL_S: Final = 2.0

@@ -10,9 +10,9 @@ from typing import Final
 from django.db.models import Case, Count, IntegerField, Q, QuerySet, Value, When
 from django.http import QueryDict
 
+from brokers.db.text_search import search_filter
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
 from brokers.models import Cluster
-from brokers.utils.text_search import search_filter
 from monitoring.models import Alert, Rule
 from monitoring.models.alerts import Severity, SubjectKind
 from monitoring.timeseries.subject import queue_of_subject

@@ -12,7 +12,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate_queryset
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
-from brokers.utils import csv_export
+from brokers.text import csv_export
 from monitoring.alerts.views.active import VIEW_ALERTS, AlertsTab
 from monitoring.alerts.views.filters import history, history_filters
 from monitoring.alerts.views.rule_descriptions import rule_name

@@ -9,7 +9,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.utils.formatting import UNKNOWN, duration, millis, number, percent, rate, size
+from brokers.text.formatting import UNKNOWN, duration, millis, number, percent, rate, size
 from monitoring.models import Rule
 from monitoring.models.alerts import SubjectKind
 from monitoring.timeseries.metric import METRICS, Unit

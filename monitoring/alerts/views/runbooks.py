@@ -22,7 +22,7 @@ from django.views import View
 from markdown import Markdown
 
 from brokers.models import Cluster
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 from monitoring.models import Rule
 
 RUNBOOKS_DIR: Final[Path] = settings.RUNBOOKS_DIR

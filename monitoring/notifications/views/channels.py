@@ -15,7 +15,7 @@ from brokers.framework.live.locale import time_zone_choices
 from brokers.framework.live.state import State
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from monitoring.models import Channel, Notification
 from monitoring.notifications import actions
 from monitoring.notifications.transports import TRANSPORTS

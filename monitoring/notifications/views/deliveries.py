@@ -15,7 +15,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate_queryset
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from monitoring.models import Channel, Delivery, Notification
 from monitoring.notifications import actions, payload
 from monitoring.notifications.views.channels import NotificationsPart

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
 from brokers.framework.ui.base import ClusterView, FormView
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from monitoring.alerts.views.rule_descriptions import format_labels
 from monitoring.models import Channel, Route
 from monitoring.models.alerts import Severity

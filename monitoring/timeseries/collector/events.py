@@ -12,10 +12,10 @@ from django.utils import timezone
 from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.types import Queue
 from brokers.models import Cluster, Event
-from brokers.utils.formatting import duration, millis
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_noop
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import duration, millis
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_noop
+from brokers.text.translatable import gettext as _
 from monitoring.models.series import LatestValues
 from monitoring.timeseries import latest
 from monitoring.timeseries.collector.outages import Outage, OutageTracker

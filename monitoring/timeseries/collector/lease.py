@@ -6,8 +6,8 @@ from datetime import timedelta
 from typing import Final
 
 from brokers.adapters.errors import ClusterError
+from brokers.db import leases
 from brokers.models import Cluster
-from brokers.utils import leases
 from monitoring.models.series import Collection
 from monitoring.timeseries import store
 from monitoring.timeseries.live import node_summary_values

@@ -12,10 +12,10 @@ from django.db import DatabaseError, close_old_connections, connection
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import ClientAction
+from brokers.adapters.statistics import total
+from brokers.db import leases
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
-from brokers.utils import leases
-from brokers.utils.statistics import total
 from monitoring import heartbeats
 from monitoring.models.series import LatestValues
 from monitoring.timeseries import backups

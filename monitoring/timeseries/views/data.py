@@ -12,8 +12,8 @@ from django.utils.translation import gettext as _
 from brokers.framework.live.charts import Annotation
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
-from brokers.utils import csv_export
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
+from brokers.text import csv_export
 from monitoring.timeseries import store
 from monitoring.timeseries.metric import METRICS
 from monitoring.timeseries.views.lines import SeriesLine, as_json, load_annotations, load_series

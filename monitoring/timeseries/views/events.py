@@ -12,6 +12,7 @@ from typing import Any, Final
 from django.db.models import Q
 from django.http import QueryDict
 
+from brokers.db.text_search import search_filter
 from brokers.features.operation_log.views import (
     filter_operations,
     operation_filter_choices,
@@ -22,8 +23,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE, clean_page_param, paginate_queryset
 from brokers.framework.ui.form_values import date_range_filter, format_timestamp, parse_filters
 from brokers.models import Cluster, Event, Operation
-from brokers.utils.authorization import VIEW
-from brokers.utils.text_search import search_filter
+from brokers.permissions.authorization import VIEW
 from monitoring.alerts.views import filters
 from monitoring.models import Alert
 from monitoring.timeseries.views.selection import parse_time

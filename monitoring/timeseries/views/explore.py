@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy as lazy
 
 from brokers.framework.ui.base import ClusterView
 from brokers.patterns.wildcards import matches_wildcard
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS, UNIT_LABELS
 from monitoring.models import Series
 from monitoring.timeseries import store

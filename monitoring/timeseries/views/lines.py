@@ -14,7 +14,7 @@ from brokers.framework.live.charts import Annotation
 from brokers.framework.live.colors import series_colors
 from brokers.framework.operations import visible_operations
 from brokers.models import Cluster, Event
-from brokers.utils.formatting import UNKNOWN, abbreviate
+from brokers.text.formatting import UNKNOWN, abbreviate
 from monitoring.alerts.views.filters import visible_alerts
 from monitoring.alerts.views.rule_descriptions import UNIT_FORMATTERS
 from monitoring.timeseries import store

@@ -20,7 +20,7 @@ from brokers.framework.ui.base import FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import RoleLimit
 from brokers.patterns.wildcards import EVERYTHING
-from brokers.utils.authorization import EXPORT, MANAGE, OPERATE, READ, UNMASK
+from brokers.permissions.authorization import EXPORT, MANAGE, OPERATE, READ, UNMASK
 from mqconsole.accounts import user_management
 from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS, permissions_named
 

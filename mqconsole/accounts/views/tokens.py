@@ -18,7 +18,7 @@ from django.views import View
 
 from brokers.framework.ui.reauthentication import StepUpMixin
 from brokers.models import Cluster
-from brokers.utils.authorization import MANAGE, OPERATE, VIEW
+from brokers.permissions.authorization import MANAGE, OPERATE, VIEW
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.views.profile import signed_in_user
 

@@ -17,7 +17,7 @@ from brokers.framework.live.state import State
 from brokers.framework.ui.base import FormView
 from brokers.framework.ui.form_values import parse_filters
 from brokers.framework.ui.settings_base import BaseSettingsPage
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 from mqconsole.accounts import user_management
 from mqconsole.accounts.mfa import FACTOR_TYPES
 from mqconsole.accounts.models import ApiToken, User

@@ -14,21 +14,21 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from brokers.adapters.errors import ClusterError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import Manifest, read_manifest
+from brokers.backup_storage.store import Store
+from brokers.db.encrypted_fields import key_id
 from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.supervisor import console_host
 from brokers.environment import env
 from brokers.features.backups import console_database, deletion
 from brokers.features.backups.discovery import from_timestamp, read_manifests
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import Manifest, read_manifest
 from brokers.features.backups.operations.backup import BackUp
-from brokers.features.backups.store import Store
 from brokers.framework.operations import runner, worker
 from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
-from brokers.utils.encrypted_fields import key_id
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 from mqconsole import pre_release_database
 from mqconsole.audit import chain
 

@@ -16,7 +16,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, SITE_INVITATION, SITE_REHEARSAL, ControlError
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES
-from brokers.embedded.engine.management.standby.link import SiteLink
+from brokers.embedded.engine.standby.link import SiteLink
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 

@@ -20,7 +20,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.confinement import adapter_for
 from brokers.models import Cluster, RoleLimit
-from brokers.utils.authorization import OPERATE, VIEW, AccessDenied
+from brokers.permissions.authorization import OPERATE, VIEW, AccessDenied
 from mqconsole.accounts.models import User
 from mqconsole.accounts.roles import permissions_named
 

@@ -16,7 +16,7 @@ from django.test import Client, RequestFactory
 from django.utils import timezone
 
 from brokers.models import Cluster, RoleLimit
-from brokers.utils.authorization import MANAGE, OPERATE, READ
+from brokers.permissions.authorization import MANAGE, OPERATE, READ
 from monitoring.websockets.guard import permission_fingerprints
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.roles import permissions_named

@@ -25,8 +25,8 @@ from brokers.framework.operations import OPERATION_TYPES, runner, visible_operat
 from brokers.framework.operations.base import OperationType, Plan
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
-from brokers.utils.authorization import OPERATE, VIEW, Principal
-from brokers.utils.permission_scope import Scope
+from brokers.permissions.authorization import OPERATE, VIEW, Principal
+from brokers.permissions.permission_scope import Scope
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.alert_factories import create_lagging_alert
 from tests.console.fakes.cluster import FakeCluster, queue

@@ -11,7 +11,7 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.models import Cluster, RoleLimit
-from brokers.utils.authorization import OPERATE, READ
+from brokers.permissions.authorization import OPERATE, READ
 from mqconsole.accounts.models import User
 from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY
 from mqconsole.audit.models import Event

@@ -17,7 +17,7 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.models import Cluster, Operation
-from brokers.utils import csv_export
+from brokers.text import csv_export
 from mqconsole.accounts.models import User
 from mqconsole.audit import chain, export
 from mqconsole.audit.models import Event, Head

@@ -12,15 +12,15 @@ from typing import Any, cast
 import pytest
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.features.backups.archive import manifest_writer
-from brokers.features.backups.archive import store as archive_store
-from brokers.features.backups.archive.manifest import create_archive, read_head
-from brokers.features.backups.archive.manifest_writer import ManifestWriter
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore, Fence
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings, SiteChanged
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
+from brokers.backup_storage.archive import manifest_writer
+from brokers.backup_storage.archive import store as archive_store
+from brokers.backup_storage.archive.manifest import create_archive, read_head
+from brokers.backup_storage.archive.manifest_writer import ManifestWriter
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore, Fence
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.embedded.archiver.writer import Archiver, ArchiveSettings, SiteChanged
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import recover_contents
 from tests.timeouts import until

@@ -14,13 +14,14 @@ import pytest
 
 from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
-from brokers.features.backups.archive import base_snapshots, chunks, manifest_writer, scan, writer
-from brokers.features.backups.archive.manifest import ArchiveHead, create_archive
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.archive.writer import Archiver, ArchiveSettings
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
+from brokers.backup_storage.archive import base_snapshots, chunks, manifest_writer, scan
+from brokers.backup_storage.archive.manifest import ArchiveHead, create_archive
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.embedded.archiver import writer
+from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator

@@ -20,12 +20,14 @@ from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.logs import ArchiverReport
-from brokers.features.backups.archive import recovery, runner, writer
-from brokers.features.backups.archive.manifest import Round, read_head, write_head
-from brokers.features.backups.archive.queue_index import ArchivedLog, ArchivedLogs
-from brokers.features.backups.archive.recovered_queue import FrameList, RecoveredQueue
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.errors import BackupError
+from brokers.backup_storage.archive import recovery
+from brokers.backup_storage.archive.manifest import Round, read_head, write_head
+from brokers.backup_storage.archive.queue_index import ArchivedLog, ArchivedLogs
+from brokers.backup_storage.archive.recovered_queue import FrameList, RecoveredQueue
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.errors import BackupError
+from brokers.embedded.archiver import writer
+from brokers.features.backups.archive import runner
 from brokers.features.backups.operations import restore_queue
 from brokers.features.backups.operations.backup import Recovery
 from brokers.framework.operations import worker

@@ -15,10 +15,10 @@ from brokers.adapters.interfaces.content import Chunk
 from brokers.adapters.interfaces.retained import History
 from brokers.adapters.stream_gaps import Gap
 from brokers.adapters.types import QueueKey
+from brokers.backup_storage.store import Store
 from brokers.features.backups import deletion, integrity, schedule
 from brokers.features.backups.operations.backup import AdoptBackups, BackUp
 from brokers.features.backups.operations.scheduling import SetBackupSchedule
-from brokers.features.backups.store import Store
 from brokers.features.retention import operations as retention_operations
 from brokers.framework.operations import runner
 from brokers.models import BackupSchedule, Cluster, Operation

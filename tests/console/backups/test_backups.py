@@ -16,12 +16,12 @@ from django.utils import timezone, translation
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.content import Definitions, DelayedExchange
 from brokers.adapters.types import ClusterUpdate, Queue
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.reader import BackupReader
+from brokers.backup_storage.store import Store
 from brokers.features.backups import schedule
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
-from brokers.features.backups.reader import BackupReader
-from brokers.features.backups.store import Store
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job
 from brokers.models import Backup, BackupSchedule, Cluster, Operation

@@ -9,8 +9,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 
+from brokers.backup_storage.store import Store
 from brokers.features.backups import schedule
-from brokers.features.backups.store import Store
 from brokers.models import Backup, BackupQueue, Cluster, Operation
 from tests.console.dialogs import confirm
 from tests.console.fakes.content import FakeContent, run_to_success

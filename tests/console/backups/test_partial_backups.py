@@ -13,13 +13,14 @@ from django.utils import timezone
 from brokers.adapters.entries import MessageBlock
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.content import Chunk, PositionRanges, SourceKey
-from brokers.features.backups import consistent_cut, deletion, manifest, schedule, writer
+from brokers.backup_storage import manifest
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.store import Store
+from brokers.features.backups import consistent_cut, deletion, schedule, writer
 from brokers.features.backups.discovery import import_backup
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup
-from brokers.features.backups.store import Store
 from brokers.framework.operations import runner
 from brokers.framework.operations.base import OperationType
 from brokers.management.common import PARTIAL_EXIT_STATUS

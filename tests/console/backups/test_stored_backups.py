@@ -7,13 +7,13 @@ from zipfile import ZipFile
 
 import pytest
 
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.reader import BackupReader
+from brokers.backup_storage.store import Store
 from brokers.embedded.engine.core.queue.entries import split_messages
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.reader import BackupReader
-from brokers.features.backups.store import Store
 from tests.recovery import recover_contents
 
 

@@ -9,8 +9,8 @@ from celery.beat import SchedulingError
 from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler
 
+from brokers.db import leases
 from brokers.models import Cluster
-from brokers.utils import leases
 from monitoring import beat
 from monitoring.models.alerts import Heartbeat
 from monitoring.timeseries.collector import lease

@@ -16,12 +16,12 @@ from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups, TrafficControl
+from brokers.bodies.masking import MASK
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import PreconditionFailed, refuse_if_unmasking
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Masking, MaskingRule, RoleLimit
-from brokers.utils.authorization import EXPORT, UNMASK, VIEW
-from brokers.utils.masking import MASK
+from brokers.permissions.authorization import EXPORT, UNMASK, VIEW
 from monitoring.websockets import guard
 from monitoring.websockets.hub import Hub
 from mqconsole.accounts.models import User

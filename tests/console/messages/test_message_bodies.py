@@ -14,7 +14,7 @@ from django.utils.html import strip_tags
 from brokers.models import Cluster, MessageSchema
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.messages import message
-from tests.unit.utils.test_message_body import AVRO_SCHEMA, TEXT, as_protobuf, avro_record
+from tests.unit.bodies.test_message_body import AVRO_SCHEMA, TEXT, as_protobuf, avro_record
 
 pytestmark = pytest.mark.integration
 

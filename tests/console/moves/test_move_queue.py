@@ -27,8 +27,8 @@ from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_d
 from brokers.features.moves.planning import delivery_limit_warnings
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.models import Cluster, RoleLimit
-from brokers.utils.authorization import OPERATE, AccessDenied
-from brokers.utils.safe_http import Response
+from brokers.network.safe_http import Response
+from brokers.permissions.authorization import OPERATE, AccessDenied
 from mqconsole.accounts.models import User
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue

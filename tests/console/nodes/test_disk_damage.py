@@ -9,7 +9,7 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.models import Cluster, Operation
-from brokers.utils.formatting import percent
+from brokers.text.formatting import percent
 from monitoring.alerts.rules.condition import is_known
 from monitoring.alerts.rules.grouping import GroupMember, find_causes
 from monitoring.timeseries.live import node_values

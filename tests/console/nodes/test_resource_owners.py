@@ -17,7 +17,7 @@ from brokers.features.moves.planning import byte_limit_refusal
 from brokers.framework.live.state import State
 from brokers.framework.ui.form_values import format_exact_size, parse_size
 from brokers.models import Cluster
-from brokers.utils.permission_scope import Scope
+from brokers.permissions.permission_scope import Scope
 from monitoring.models import Alert
 from mqconsole.api.views import NodeDetail
 from tests.console.alerts.test_evaluation import Clock

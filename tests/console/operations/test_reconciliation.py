@@ -20,7 +20,7 @@ from brokers.framework.operations.conservation import (
     reconcile,
 )
 from brokers.models import Cluster
-from brokers.utils.authorization import READ
+from brokers.permissions.authorization import READ
 from tests.console.operations.test_conservation import behavior, queue
 
 DAY_MS = 86_400_000

@@ -16,7 +16,7 @@ from brokers.features.queues.operations import Purge
 from brokers.framework.live.page import RecentActivity
 from brokers.framework.operations.runner import confirm, run
 from brokers.models import BackupQueue, Cluster, Event, Operation
-from brokers.utils.csv_export import csv_lines
+from brokers.text.csv_export import csv_lines
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Series

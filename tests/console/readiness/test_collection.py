@@ -13,9 +13,9 @@ import pytest
 from django.test import Client
 
 from brokers import hardware
+from brokers.backup_storage.errors import BackupError
 from brokers.embedded.engine.control.definition_rows import Policy
 from brokers.features.backups import deletion, schedule
-from brokers.features.backups.errors import BackupError
 from brokers.features.readiness import locations
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.facts import Place

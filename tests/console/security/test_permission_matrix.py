@@ -18,7 +18,7 @@ from django.urls import URLPattern
 
 from brokers.framework.ui.base import PageView
 from brokers.models import Cluster, Operation
-from brokers.utils.authorization import MANAGE, OPERATE
+from brokers.permissions.authorization import MANAGE, OPERATE
 from monitoring.alerts.views.active import CHANGE_RULES
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.roles import HANDLE_ALERTS

@@ -17,6 +17,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
 )
 
+from brokers import trace_context
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Port
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
@@ -25,7 +26,6 @@ from brokers.framework.operations.parameters import Parameters
 from brokers.framework.ui.operation_dialog import plan_fingerprint
 from brokers.models import Cluster, Operation
 from brokers.tasks import resume_operations, run_operation
-from brokers.utils import trace_context
 from mqconsole.celery import app
 from mqconsole.telemetry import tracing
 from tests.console.fakes.cluster import FakeCluster

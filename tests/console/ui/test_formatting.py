@@ -11,8 +11,8 @@ from brokers.framework.live import charts
 from brokers.framework.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSamples, Sample
 from brokers.framework.live.state import State
 from brokers.templatetags import formatting as templatetag_formatting
-from brokers.utils import formatting
-from brokers.utils.naming import NameConverter, dom_id
+from brokers.text import formatting
+from brokers.text.naming import NameConverter, dom_id
 from tests.console.fakes.cluster import queue
 
 

@@ -19,8 +19,8 @@ from brokers.features.nodes.operations.leadership import Failover
 from brokers.features.operation_log.views import filter_operations
 from brokers.framework.operations import runner
 from brokers.models import Cluster, Operation
-from brokers.utils.translatable import SOURCE_SEPARATOR
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import SOURCE_SEPARATOR
+from brokers.text.translatable import gettext as _
 from mqconsole.audit import chain
 from tests.console.fakes.cluster import FakeCluster
 

@@ -13,14 +13,14 @@ from typing import Self
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.logs import EmbeddedLogs
 from brokers.adapters.errors import ClusterUnavailable, NotFound
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.errors import StoreFailed, StoreUnavailable
+from brokers.backup_storage.store import Store
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition
 from brokers.embedded.engine.management.log_source import LogSource
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.errors import StoreFailed, StoreUnavailable
-from brokers.features.backups.store import Store
 from tests.sim.system import threads
 from tests.sim.system.loop import owner
 from tests.sim.system.machine import patch_attributes

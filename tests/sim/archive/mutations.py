@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from brokers.backup_storage.archive import coverage, manifest_writer, recovery, scan
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.store import Store
+from brokers.embedded.archiver import writer
 from brokers.embedded.engine.node.queues import replicas
-from brokers.features.backups.archive import coverage, manifest_writer, recovery, scan, writer
-from brokers.features.backups.archive.store import ArchiveStore
-from brokers.features.backups.store import Store
 from tests.sim.system.machine import patch_attributes
 
 BUGS: dict[str, Callable[[], None]] = {}

@@ -13,20 +13,15 @@ from typing import cast
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.backup_storage.archive import base_snapshots, coverage, manifest_writer, scan
+from brokers.backup_storage.archive import store as archive_store
+from brokers.backup_storage.archive.manifest import create_archive
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore, Fence
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.embedded.archiver import writer
 from brokers.embedded.engine.management import log_source
-from brokers.features.backups.archive import (
-    base_snapshots,
-    coverage,
-    manifest_writer,
-    scan,
-    writer,
-)
-from brokers.features.backups.archive import store as archive_store
-from brokers.features.backups.archive.manifest import create_archive
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore, Fence
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
 from tests.recovery import recover_contents
 from tests.sim.archive.environment import Executor, FaultyStore, Killed, Source
 from tests.sim.archive.workload import QUEUES, Workload

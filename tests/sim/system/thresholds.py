@@ -75,20 +75,20 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "STEP_S": (0.005, 0.0001),
     },
     "core.queue.standby_entries": {"MAX_DEFERRED_BATCHES": (8, 1, 2)},
-    "management.standby.base": {"ITEMS_PER_TURN": (250, 1, 3)},
-    "management.standby.base_snapshot": {
+    "management.confirmed_reads": {"ITEMS_PER_TURN": (250, 1, 3)},
+    "standby.base_snapshot": {
         "MAX_CHUNK_BYTES": (2048 * KIB, 4 * KIB),
         "MAX_RUNS_PER_READ": (2000, 2),
         "PAYLOADS_PER_TURN": (1000, 3),
     },
-    "management.standby.follower": {
+    "standby.follower": {
         "MAX_POLL_BYTES": (8192 * KIB, 8 * KIB, 32 * KIB),
         "LARGE_DATA_BYTES": (16 * KIB, 1),
         "MAX_CONCURRENT_COPIES": (8, 1),
         "RECHECK_INTERVAL_S": (30.0, 1.0),
     },
-    "management.standby.queues": {"PAYLOADS_PER_TURN": (1000, 1)},
-    "management.standby.source": {"MAX_ENTRIES_PER_POLL": (2000, 20, 50)},
+    "standby.queues": {"PAYLOADS_PER_TURN": (1000, 1)},
+    "standby.source": {"MAX_ENTRIES_PER_POLL": (2000, 20, 50)},
     "management.log_source": {
         "MAX_READ_BYTES": (1024 * KIB, 1),
         "MAX_FULL_LOG_ENTRIES": (4096, 0, 8),
@@ -103,7 +103,14 @@ SETTINGS_CONSTANTS = {"LogSettings": "LOG_SETTINGS", "Settings": "RAFT_SETTINGS"
 USUAL_VALUE_SHARE = 0.3
 SEED_NAMES = dict.fromkeys(
     ("core.session.link_publishes", "core.session.link_settlements"), "core.session.link"
-) | {"management.log_source": "management.standby.source"}
+) | {
+    "management.log_source": "management.standby.source",
+    "management.confirmed_reads": "management.standby.base",
+    **{
+        f"standby.{name}": f"management.standby.{name}"
+        for name in ("base_snapshot", "follower", "queues", "source")
+    },
+}
 """The names that seed the thresholds of renamed modules, so that known seeds keep their values."""
 
 

@@ -14,20 +14,20 @@ import pytest
 import zstandard
 
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.features.backups import parts
-from brokers.features.backups.archive.manifest import ArchivedLogStart, Round
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import (
+from brokers.backup_storage import parts
+from brokers.backup_storage.archive.manifest import ArchivedLogStart, Round
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import (
     DEFINITIONS_FILE,
     FORMAT_VERSION,
     MANIFEST_FILE,
     Manifest,
     SavedQueue,
 )
-from brokers.features.backups.parts import MessageDigest
-from brokers.features.backups.reader import BackupReader, regroup_blocks
-from brokers.features.backups.store import Store
+from brokers.backup_storage.parts import MessageDigest
+from brokers.backup_storage.reader import BackupReader, regroup_blocks
+from brokers.backup_storage.store import Store
 
 NAME = "local-20260101-000000-abcd"
 

@@ -11,9 +11,9 @@ from brokers.adapters.errors import ClusterUnavailable, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import DELAYED, Content, DelayedExchange, OpenedQueue, SourceKey
 from brokers.adapters.types import ClusterUpdate, Queue, Replica
+from brokers.backup_storage.selection import BackupScope
 from brokers.features.backups import consistent_cut as module
 from brokers.features.backups.consistent_cut import ConsistentCut, take_consistent_cut
-from brokers.features.backups.selection import BackupScope
 
 REPLICAS = (Replica("n1", "leader", 0), Replica("n2", "follower", 0), Replica("n3", "down"))
 

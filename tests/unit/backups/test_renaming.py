@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from brokers.adapters.interfaces.content import DELAYED
-from brokers.features.backups.errors import BackupError
+from brokers.backup_storage.errors import BackupError
 from brokers.features.backups.renaming import Renaming, parse_lines, parse_rule
 
 DEFINITIONS: dict[str, list[dict[str, Any]]] = {

@@ -10,7 +10,7 @@ import pytest
 
 from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Queue
 from brokers.framework.live.state import State
-from brokers.utils import change_stream
+from brokers.network import change_stream
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

@@ -35,7 +35,7 @@ def test_stored_messages_do_not_use_django_gettext() -> None:
     root = translations.ROOT / "brokers"
     features = (f"features/{name}" for name in ("backups", "drills", "moves", "*/operations"))
     patterns = [f"{name}/**/*.py" for name in ("adapters", "framework/operations", *features)]
-    patterns += ["features/*/operations.py", "utils/operation_labels.py", "utils/plurals.py"]
+    patterns += ["features/*/operations.py", "text/operation_labels.py", "text/plurals.py"]
     paths = (path for pattern in patterns for path in root.glob(pattern))
     files = (path for path in paths if "views" not in path.relative_to(root).with_suffix("").parts)
     gettext_import = re.compile(r"^from django\.utils\.translation import [^\n]*gettext", re.MULTILINE)

@@ -28,8 +28,8 @@ from brokers.embedded.engine.control.republishing import (
 from brokers.embedded.engine.control.text_codes import TEMPLATES, TextCode
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.dead_lettering import encode_long_field
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_noop
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
 
 MAX_BATCH_MESSAGES: Final = 256
 """The maximum number of unconfirmed messages."""

@@ -11,7 +11,7 @@ from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMes
 from brokers.adapters.types import QueueKey
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class MessageScan:

@@ -19,9 +19,7 @@ from brokers.embedded.engine.management.authentication import AuthenticationApi
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
-from brokers.embedded.engine.management.links.api import RECONCILE_INTERVAL_S, LinksApi
 from brokers.embedded.engine.management.nodes import NodesApi
-from brokers.embedded.engine.management.standby.roles import SiteApi
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
 from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
@@ -36,8 +34,6 @@ from brokers.embedded.engine.node.queues.surplus_replicas import SurplusReplicas
 TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
 RESTART_DELAY_S = 1.0
-SITE_PAUSE_S = 0.01
-"""The pause after each step of the site's coordinator, which itself waits for work."""
 
 _log = logging.getLogger(__name__)
 
@@ -57,8 +53,6 @@ class NodeApi(ManagementApi):
         surplus: SurplusReplicas,
         shutdown: Callable[[], None],
         traffic: TrafficApi,
-        sites: SiteApi,
-        links: LinksApi,
     ) -> None:
         super().__init__(cluster, messaging)
         self._machines = machines
@@ -72,8 +66,8 @@ class NodeApi(ManagementApi):
         self._surplus = surplus
         self._shutdown = shutdown
         self._traffic = traffic
-        self._sites = sites
-        self._links = links
+        self.periodic_work: list[tuple[Callable[[], Awaitable[None]], float]] = []
+        """Work of higher layers that ``run`` repeats, each with the pause in seconds after a run."""
 
     async def call(self, method: str, params: Params) -> object:
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
@@ -93,9 +87,8 @@ class NodeApi(ManagementApi):
             tasks.create_task(_run_periodically(self._nodes.check, 0.5))
             tasks.create_task(_run_periodically(self._scrub.check, 0.5))
             tasks.create_task(_run_periodically(self._surplus.check, 2.0))
-            tasks.create_task(_run_periodically(self._links.reconcile, RECONCILE_INTERVAL_S))
-            for work in (self._sites.keep_contact, self._sites.follow, self._sites.advance):
-                tasks.create_task(_run_periodically(work, SITE_PAUSE_S))
+            for work, interval_s in self.periodic_work:
+                tasks.create_task(_run_periodically(work, interval_s))
             if self._listener_config.tls is not None:
                 tasks.create_task(_run_periodically(self._listener_config.tls.reload, RELOAD_INTERVAL_S))
 

@@ -27,8 +27,8 @@ from brokers.embedded.engine.core.queue.following import (
 from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.embedded.engine.core.queue.salvage import is_tombstone
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP, UnreadableRecord
+from brokers.embedded.engine.management.confirmed_reads import ConfirmedReadsApi, in_turns
 from brokers.embedded.engine.management.definitions import export
-from brokers.embedded.engine.management.standby.base import SiteComponent, in_turns
 from brokers.embedded.engine.node.cluster.rpc import find_queue
 from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
@@ -62,7 +62,7 @@ class Reader:
     """The groups in the last answer. None before the full poll."""
 
 
-class LogSource(SiteComponent):
+class LogSource(ConfirmedReadsApi):
     """The control API methods that read a node's replicas."""
 
     def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, snapshots: Snapshots) -> None:

@@ -13,17 +13,17 @@ from itertools import islice
 from typing import TypeVar
 
 from brokers.adapters.entries import PAUSE_FIELD, MessageBlock
-from brokers.features.backups.archive.queue_index import ArchivedLog
-from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import DEFINITIONS_FILE
-from brokers.features.backups.parts import part_path, put_blocks, put_file, split_into_parts
-from brokers.features.backups.store import Store
+from brokers.backup_storage.archive.queue_index import ArchivedLog
+from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import DEFINITIONS_FILE
+from brokers.backup_storage.parts import part_path, put_blocks, put_file, split_into_parts
+from brokers.backup_storage.store import Store
 from brokers.features.backups.writer import finish
+from brokers.framework.generators import map_yields
 from brokers.models import Backup, BackupQueue
-from brokers.utils.generators import map_yields
-from brokers.utils.translatable import gettext
+from brokers.text.translatable import gettext
 
 T = TypeVar("T")
 

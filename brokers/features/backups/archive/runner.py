@@ -23,16 +23,16 @@ from django.utils import timezone
 from brokers.adapters import EMBEDDED
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.logs import ArchiveConfig, ArchiveState
-from brokers.features.backups.archive.manifest import create_archive
-from brokers.features.backups.archive.manifest_writer import load_segment, verify_archive_identity
-from brokers.features.backups.archive.recovery import ArchiveReader
-from brokers.features.backups.archive.store import ArchiveStore, check_epoch
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
+from brokers.backup_storage.archive.manifest import create_archive
+from brokers.backup_storage.archive.manifest_writer import load_segment, verify_archive_identity
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore, check_epoch
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
 from brokers.features.readiness.locations import store_warning
 from brokers.models import Archive, Cluster, DeletedQueue
-from brokers.utils.translatable import deserialize, join_texts
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import deserialize, join_texts
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 

@@ -14,12 +14,17 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import SourceKey
+from brokers.backup_storage.archive.coverage import Gap
+from brokers.backup_storage.archive.queue_index import ArchivedLog
+from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.errors import BackupError, StoreUnavailable
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import Manifest, SkippedQueue, read_manifest, unavailable_queue_entry
+from brokers.backup_storage.selection import BackupScope, Selection, describe_selection
+from brokers.backup_storage.store import Store
 from brokers.features.backups import console_database
-from brokers.features.backups.archive.coverage import Gap
 from brokers.features.backups.archive.extract import extract
-from brokers.features.backups.archive.queue_index import ArchivedLog
-from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
-from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.consistent_cut import list_sources
 from brokers.features.backups.discovery import (
     from_timestamp,
@@ -27,12 +32,7 @@ from brokers.features.backups.discovery import (
     list_unregistered,
     read_manifests,
 )
-from brokers.features.backups.errors import BackupError, StoreUnavailable
 from brokers.features.backups.integrity import check_backup, store_mismatch
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import Manifest, SkippedQueue, read_manifest, unavailable_queue_entry
-from brokers.features.backups.selection import BackupScope, Selection, describe_selection
-from brokers.features.backups.store import Store
 from brokers.features.backups.writer import BackupWriter, list_skipped_queues
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
@@ -49,12 +49,12 @@ from brokers.framework.operations.cluster_checks import format_names, format_que
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
 from brokers.framework.operations.risks import Risk
-from brokers.utils import plurals
-from brokers.utils.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
-from brokers.utils.formatting import duration, format_utc, size
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
+from brokers.text import plurals
+from brokers.text.formatting import duration, format_utc, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext, gettext_lazy, ngettext
+from brokers.text.translatable import gettext as _
 
 MAX_LISTED_QUEUES: Final = 5
 """Maximum number of queues that a plan lists by name."""

@@ -13,8 +13,10 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Definitions, SourceKey
 from brokers.adapters.types import Queue, QueueKey
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import Manifest, SavedQueue, SkippedQueue
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
+from brokers.backup_storage.reader import BackupReader, select_queues
+from brokers.backup_storage.store import Store
 from brokers.features.backups.message_loader import (
     BatchResult,
     RestoreCursor,
@@ -39,10 +41,8 @@ from brokers.features.backups.operations.restore_messages import (
     read_initial_counts,
     restore_transfers,
 )
-from brokers.features.backups.reader import BackupReader, select_queues
 from brokers.features.backups.renaming import MAX_NAME_BYTES, Renaming
 from brokers.features.backups.required_definitions import saved_arguments
-from brokers.features.backups.store import Store
 from brokers.framework.operations.base import (
     ADMINISTERS_CLUSTER,
     Job,
@@ -54,10 +54,10 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer, preflight
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.risks import Risk, is_accepted, risk_refusal, risks_of_alterations
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, Access
-from brokers.utils.formatting import size
-from brokers.utils.translatable import format_plural, gettext, gettext_lazy, ngettext
+from brokers.permissions.authorization import CLUSTER, Access
+from brokers.text import plurals
+from brokers.text.formatting import size
+from brokers.text.translatable import format_plural, gettext, gettext_lazy, ngettext
 
 CHECKPOINT_INTERVAL_BYTES: Final = 8 << 20
 CHECKPOINT_INTERVAL_S: Final = 1.0

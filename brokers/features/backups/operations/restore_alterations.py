@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 from brokers.adapters.entries import iter_content_headers
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, Alteration, ClientPublisher, properties_of
-from brokers.features.backups.manifest import File
+from brokers.backup_storage.manifest import File
+from brokers.backup_storage.parts import clip_blocks
+from brokers.backup_storage.reader import BackupReader
 from brokers.features.backups.message_loader import RestoreTarget
-from brokers.features.backups.parts import clip_blocks
-from brokers.features.backups.reader import BackupReader
 
 
 def alterations_in_part(

@@ -19,7 +19,7 @@ from brokers.adapters.definition_items import (
 )
 from brokers.adapters.entries import PAUSE_FIELD
 from brokers.adapters.interfaces.content import Content
-from brokers.features.backups.manifest import SavedQueue
+from brokers.backup_storage.manifest import SavedQueue
 from brokers.features.backups.renaming import Renaming
 from brokers.features.backups.required_definitions import dependencies, destinations
 from brokers.framework.operations.parameters import (
@@ -30,8 +30,8 @@ from brokers.framework.operations.parameters import (
     TransferParameters,
 )
 from brokers.models import Backup
-from brokers.utils import plurals
-from brokers.utils.translatable import gettext as _
+from brokers.text import plurals
+from brokers.text.translatable import gettext as _
 
 ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"})
 """The sections that grant access, which an administrator may have revoked since the backup."""

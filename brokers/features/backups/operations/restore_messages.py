@@ -13,9 +13,9 @@ from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
 from brokers.adapters.types import Queue, QueueKey
+from brokers.backup_storage.parts import clip_blocks
+from brokers.backup_storage.reader import BackupReader
 from brokers.features.backups.message_loader import RestoreTarget
-from brokers.features.backups.parts import clip_blocks
-from brokers.features.backups.reader import BackupReader
 from brokers.features.backups.required_definitions import queue_from_definition, saved_arguments
 from brokers.framework.operations.conservation import (
     CountComparison,
@@ -25,7 +25,7 @@ from brokers.framework.operations.conservation import (
     preflight,
     recount_length_limited_queues,
 )
-from brokers.utils.naming import queue_name
+from brokers.text.naming import queue_name
 
 MAX_SCANNED_BYTES: Final = 128 << 20
 """Unpacked bytes that one plan reads to find the priorities of messages. Beyond that they count as unknown."""

@@ -14,12 +14,12 @@ from brokers.adapters.definition_items import extract_policies
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
-from brokers.features.backups.archive.coverage import MAX_STALENESS_S, Gap
-from brokers.features.backups.archive.queue_index import ArchivedLog
-from brokers.features.backups.archive.recovered_queue import RecoveredQueue
-from brokers.features.backups.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.backup_storage.archive.coverage import MAX_STALENESS_S, Gap
+from brokers.backup_storage.archive.queue_index import ArchivedLog
+from brokers.backup_storage.archive.recovered_queue import RecoveredQueue
+from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
+from brokers.backup_storage.manifest import SavedQueue
 from brokers.features.backups.archive.runner import refresh
-from brokers.features.backups.manifest import SavedQueue
 from brokers.features.backups.operations.backup import (
     Recovery,
     RecoveryParameters,
@@ -33,6 +33,7 @@ from brokers.features.backups.operations.restore import Restore, target_warnings
 from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
 from brokers.features.backups.renaming import Renaming
 from brokers.features.backups.required_definitions import queue_from_definition
+from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step
 from brokers.framework.operations.conservation import (
     CountComparison,
@@ -41,12 +42,11 @@ from brokers.framework.operations.conservation import (
     recount_length_limited_queues,
 )
 from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
-from brokers.utils import plurals
-from brokers.utils.formatting import format_utc, size
-from brokers.utils.generators import map_yields
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy
+from brokers.text import plurals
+from brokers.text.formatting import format_utc, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy
 
 COUNT_TIMEOUT_S: Final = 3.0
 """The time for which a plan replays the archive to count the messages."""

@@ -13,15 +13,15 @@ from pydantic_core import PydanticCustomError
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.logs import ArchiveConfig
+from brokers.backup_storage.store import Store
 from brokers.features.backups.archive import runner
 from brokers.features.backups.deletion import expired
-from brokers.features.backups.store import Store
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Name, NonNegativeInt
 from brokers.models import Archive, BackupSchedule
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import duration
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.text.translatable import gettext as _
 
 SCHEDULE_LIMITS: Final = {
     "every": (gettext_lazy("Backup interval (minutes)"), 5, 60 * 24 * 31),

@@ -20,9 +20,12 @@ from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content, Definitions, SourceKey
-from brokers.features.backups.errors import BackupError
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import read_manifest
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import read_manifest
+from brokers.backup_storage.parts import MessageDigest
+from brokers.backup_storage.reader import BackupReader, regroup_blocks
+from brokers.backup_storage.store import Store
 from brokers.features.backups.message_loader import RestoreTarget, restore_messages
 from brokers.features.backups.operations.backup import (
     backs_up_history,
@@ -30,9 +33,6 @@ from brokers.features.backups.operations.backup import (
     partial_backup_fields,
     partial_warnings,
 )
-from brokers.features.backups.parts import MessageDigest
-from brokers.features.backups.reader import BackupReader, regroup_blocks
-from brokers.features.backups.store import Store
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     WRITES_CLUSTER,
@@ -43,10 +43,10 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.framework.operations.parameters import Name, Parameters
-from brokers.utils import plurals
-from brokers.utils.authorization import Access
-from brokers.utils.formatting import size
-from brokers.utils.translatable import gettext, gettext_lazy
+from brokers.permissions.authorization import Access
+from brokers.text import plurals
+from brokers.text.formatting import size
+from brokers.text.translatable import gettext, gettext_lazy
 
 PROGRESS_INTERVAL_S: Final = 0.5
 

@@ -19,17 +19,17 @@ from django.utils.translation import gettext_lazy
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.types import Capability, Queue
-from brokers.features.backups.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.recovery import ArchiveReader
+from brokers.backup_storage.archive.store import ArchiveStore
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.selection import BackupScope, Selection, build_selection
+from brokers.backup_storage.store import Store
 from brokers.features.backups.archive.runner import archive_keys
-from brokers.features.backups.archive.store import ArchiveStore
 from brokers.features.backups.consistent_cut import list_sources
 from brokers.features.backups.discovery import list_unregistered, read_manifests
-from brokers.features.backups.keys import Keys
 from brokers.features.backups.operations import scheduling
 from brokers.features.backups.operations.backup import AdoptBackups, BackUp, Recovery
 from brokers.features.backups.operations.scheduling import SetArchive, SetBackupSchedule
-from brokers.features.backups.selection import BackupScope, Selection, build_selection
-from brokers.features.backups.store import Store
 from brokers.framework.operations.base import Plan
 from brokers.framework.ui.form_values import (
     DATETIME_LOCAL_FORMAT,
@@ -40,7 +40,7 @@ from brokers.framework.ui.form_values import (
 from brokers.framework.ui.operation_dialog import OperationView, is_preview_request
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.models import Archive
-from brokers.utils.naming import queue_name
+from brokers.text.naming import queue_name
 
 SCOPE_CHOICES: Final = {
     "all": gettext_lazy("all queues"),

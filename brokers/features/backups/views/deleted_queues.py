@@ -16,7 +16,7 @@ from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import DeletedQueue
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 MAX_DELETIONS_LISTED: Final = 200
 

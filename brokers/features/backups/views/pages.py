@@ -16,14 +16,14 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.errors import ClusterError
+from brokers.backup_storage.archive.coverage import Gap
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.store import Store
 from brokers.features.backups import console_database, schedule
-from brokers.features.backups.archive.coverage import Gap
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES, import_definitions
-from brokers.features.backups.errors import BackupError
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.features.backups.renaming import parse_lines
-from brokers.features.backups.store import Store
 from brokers.features.backups.views.actions import INVALID_TIME_ERRORS, SCOPE_CHOICES
 from brokers.features.messages.operations.export import export_definitions
 from brokers.features.readiness.locations import store_warning
@@ -36,7 +36,7 @@ from brokers.framework.ui.form_values import cleaned_data
 from brokers.framework.ui.labels import as_sentence
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Backup
-from brokers.utils.authorization import MANAGE, OPERATE, VIEW
+from brokers.permissions.authorization import MANAGE, OPERATE, VIEW
 
 MAX_BACKUPS_LISTED: Final = 100
 MAX_QUEUES_SHOWN: Final = 200

@@ -30,7 +30,7 @@ from brokers.framework.live.state import State
 from brokers.framework.ui import navigation
 from brokers.framework.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.models import Cluster
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 
 @dataclass(frozen=True, slots=True)

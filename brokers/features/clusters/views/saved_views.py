@@ -16,7 +16,7 @@ from brokers.features.queues.views.pages import QueuesPage
 from brokers.framework.live.page import Page
 from brokers.framework.ui.base import ClusterView
 from brokers.models import SavedView
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 LIST_PAGES: Final[dict[str, type[Page]]] = {
     "queues": QueuesPage,

@@ -36,9 +36,9 @@ from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_search
 from brokers.framework.ui.message_display import with_previews
 from brokers.models import Event
-from brokers.utils import plurals
-from brokers.utils.authorization import VIEW
-from brokers.utils.naming import queue_name
+from brokers.permissions.authorization import VIEW
+from brokers.text import plurals
+from brokers.text.naming import queue_name
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from brokers.framework.live.state import State
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import Cluster
-from brokers.utils.authorization import MANAGE
+from brokers.permissions.authorization import MANAGE
 
 
 class SettingsPage(BaseSettingsPage):

@@ -28,6 +28,8 @@ from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Messag
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
+from brokers.bodies.masking import Mask
+from brokers.db.encrypted_fields import mask_secrets
 from brokers.features.dead_letters.operations import (
     SelectionParameters,
     message_selection,
@@ -44,14 +46,12 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.models import Operation
+from brokers.permissions.authorization import SELECTED_QUEUES, Access
 from brokers.signals import action_performed
-from brokers.utils import plurals
-from brokers.utils.authorization import SELECTED_QUEUES, Access
-from brokers.utils.encrypted_fields import mask_secrets
-from brokers.utils.formatting import duration, size
-from brokers.utils.masking import Mask
-from brokers.utils.translatable import format_plural, gettext_lazy, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.text import plurals
+from brokers.text.formatting import duration, size
+from brokers.text.translatable import format_plural, gettext_lazy, ngettext
+from brokers.text.translatable import gettext as _
 
 PAGE_SIZE: Final = 200
 """Max messages per request to the broker, which returns fewer if they are large."""

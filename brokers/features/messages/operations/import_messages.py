@@ -13,10 +13,10 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import Queue
+from brokers.backup_storage.reader import BackupReader
 from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget, restore_messages
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.features.backups.operations.restore_messages import MAX_SCANNED_BYTES, priorities_of
-from brokers.features.backups.reader import BackupReader
 from brokers.features.messages import uploads
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
@@ -38,10 +38,10 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.parameters import Name, QueueParameters, TransferParameters
 from brokers.framework.operations.risks import Risk, risk_refusal, risks_of_alterations
-from brokers.utils import plurals
-from brokers.utils.formatting import size
-from brokers.utils.translatable import format_plural, gettext_lazy
-from brokers.utils.translatable import gettext as _
+from brokers.text import plurals
+from brokers.text.formatting import size
+from brokers.text.translatable import format_plural, gettext_lazy
+from brokers.text.translatable import gettext as _
 
 
 class ImportParameters(TransferParameters, QueueParameters):

@@ -11,6 +11,8 @@ from brokers import models
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import QueueKey
+from brokers.bodies.editable_body import encode_text, encoding_of
+from brokers.bodies.masking import MASK
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -22,12 +24,10 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
 from brokers.framework.operations.routing_access import has_routing_headers
-from brokers.utils.authorization import Access
-from brokers.utils.editable_body import encode_text, encoding_of
-from brokers.utils.masking import MASK
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.permissions.authorization import Access
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 MAX_LISTED_QUEUES: Final = 8
 

@@ -55,11 +55,11 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.risks import is_accepted, risks_of_alterations
 from brokers.framework.operations.search_gaps import describe_search_gaps
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
-from brokers.utils.formatting import duration, size
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, join_texts, ngettext
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.text import plurals
+from brokers.text.formatting import duration, size
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, join_texts, ngettext
 
 HISTORY_BYTES_RANGE: Final = (100 << 20, 1 << 30, 1 << 50)
 """Minimum, default and maximum size limit of the stream that stores a queue's history on RabbitMQ.

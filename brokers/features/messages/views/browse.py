@@ -26,7 +26,7 @@ from brokers.framework.ui.message_display import (
     message_details,
     with_previews,
 )
-from brokers.utils.authorization import OPERATE
+from brokers.permissions.authorization import OPERATE
 
 GET_MESSAGE_COUNT: Final = 20
 """The number of messages shown if browsing requeues them.

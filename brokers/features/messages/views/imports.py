@@ -16,8 +16,8 @@ from brokers.features.messages import uploads
 from brokers.features.messages.operations.import_messages import ImportMessages
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.utils.authorization import OPERATE
-from brokers.utils.naming import queue_name
+from brokers.permissions.authorization import OPERATE
+from brokers.text.naming import queue_name
 
 TITLE: Final = gettext_lazy("Import messages into %s")
 

@@ -15,7 +15,7 @@ from brokers.framework.live.state import State
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.ui.form_values import parse_search
-from brokers.utils.authorization import CLUSTER, VIEW, Access
+from brokers.permissions.authorization import CLUSTER, VIEW, Access
 
 
 class TailPage(Page):

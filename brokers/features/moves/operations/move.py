@@ -73,11 +73,11 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.risks import Risk
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
 AnyMove = TypeVar("AnyMove", bound=MoveParameters)
 

@@ -72,12 +72,12 @@ from brokers.framework.operations.conservation import (
     preflight,
 )
 from brokers.framework.operations.risks import Risk, risk_refusal
-from brokers.utils import plurals
-from brokers.utils.authorization import CLUSTER, SELECTED_QUEUES, Access
-from brokers.utils.formatting import duration
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
+from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
+from brokers.text import plurals
+from brokers.text.formatting import duration
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
 TRANSFER_MESSAGES_PER_S: Final = 4000
 """Approximate transfer rate. Every message is transferred twice."""

@@ -27,11 +27,11 @@ from brokers.framework.operations.cluster_checks import ELECTION_TIMEOUT_S, requ
 from brokers.framework.operations.parameters import NodeParameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.risks import Risk
-from brokers.utils.authorization import Access
-from brokers.utils.formatting import format_utc
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop, join_texts
+from brokers.permissions.authorization import Access
+from brokers.text.formatting import format_utc
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
 REPORT_INTERVAL_S: Final = 10.0
 

@@ -36,10 +36,10 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Name, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
-from brokers.utils.formatting import millis
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import millis
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy
+from brokers.text.translatable import gettext as _
 
 LAG_WARNING_ENTRIES: Final = 10_000
 """A replica this many entries behind makes the queue wait noticeably while it catches up."""

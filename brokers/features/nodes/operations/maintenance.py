@@ -42,10 +42,10 @@ from brokers.framework.operations.cluster_checks import (
     unavailable_queue_warnings,
 )
 from brokers.framework.operations.parameters import Internal, NodeParameters
-from brokers.utils.formatting import duration
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import duration
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.text.translatable import gettext as _
 
 
 class DrainNodeParameters(NodeParameters):

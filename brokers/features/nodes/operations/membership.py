@@ -22,6 +22,7 @@ from brokers.adapters.fault_domains import (
 )
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import ClusterUpdate, Node, Queue
+from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -55,11 +56,10 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
-from brokers.utils.formatting import size
-from brokers.utils.generators import map_yields
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
+from brokers.text.translatable import gettext as _
 
 
 class ChangeReplicasParameters(QueueParameters):

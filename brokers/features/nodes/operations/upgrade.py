@@ -23,9 +23,9 @@ from brokers.framework.operations.cluster_checks import (
 )
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.readback import differences
-from brokers.utils.installation import format_upgrade_command, is_container
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.text.installation import format_upgrade_command, is_container
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 POLL_INTERVAL_S: Final = 2.0
 """The interval is long because the operation mostly waits for the operator."""

@@ -34,10 +34,10 @@ from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.parameter_forms import Input
 from brokers.models import Cluster, Operation
+from brokers.permissions.authorization import MANAGE, VIEW
 from brokers.signals import action_performed
-from brokers.utils import naming
-from brokers.utils.authorization import MANAGE, VIEW
-from brokers.utils.installation import format_join_command
+from brokers.text import naming
+from brokers.text.installation import format_join_command
 
 MAX_RECENT_OPERATIONS: Final = 8
 USAGE_CACHE_TTL_S: Final = 2

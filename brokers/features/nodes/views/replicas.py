@@ -24,8 +24,8 @@ from brokers.framework.operations.cluster_checks import leader_candidates, repli
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.utils.authorization import OPERATE, VIEW
-from brokers.utils.naming import queue_name
+from brokers.permissions.authorization import OPERATE, VIEW
+from brokers.text.naming import queue_name
 
 TABLE: Final = Table[Queue](
     (

@@ -19,7 +19,7 @@ from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table, paginate
 from brokers.framework.ui.form_values import parse_filters
-from brokers.utils.authorization import VIEW
+from brokers.permissions.authorization import VIEW
 
 TREND_WINDOW_S: Final = 30.0
 """The window over which a queue's growth rate is measured."""

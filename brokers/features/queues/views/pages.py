@@ -39,8 +39,8 @@ from brokers.framework.ui.queue_filters import (
     queue_predicates,
 )
 from brokers.models import Cluster
-from brokers.utils.authorization import VIEW
-from brokers.utils.naming import queue_name
+from brokers.permissions.authorization import VIEW
+from brokers.text.naming import queue_name
 
 TABLE: Final = Table[Queue](
     (

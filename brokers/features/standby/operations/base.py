@@ -8,7 +8,7 @@ from brokers.adapters.interfaces.standby import OtherSite, SiteStatus
 from brokers.adapters.types import Capability
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER, OperationType, PreconditionFailed
 from brokers.framework.operations.parameters import P
-from brokers.utils.translatable import gettext as _
+from brokers.text.translatable import gettext as _
 
 
 class SiteOperation(OperationType[P]):

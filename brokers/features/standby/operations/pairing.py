@@ -16,9 +16,9 @@ from brokers.features.standby.operations.base import SiteOperation, require_othe
 from brokers.features.standby.status import describe_site
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report, current_secret, refuse_if
 from brokers.framework.operations.parameters import Length, LongSecret, Name, Parameters
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, gettext_noop
+from brokers.text.formatting import duration
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, gettext_noop
 
 
 class MaxLagParameters(Parameters):

@@ -28,9 +28,9 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Parameters
-from brokers.utils.formatting import duration
-from brokers.utils.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
-from brokers.utils.translatable import gettext as _
+from brokers.text.formatting import duration
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
+from brokers.text.translatable import gettext as _
 
 POLL_INTERVAL_S: Final = 0.2
 SWITCHOVER_TIMEOUT_S: Final = 120.0

@@ -20,9 +20,9 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
 from brokers.adapters.interfaces.standby import LOCAL_VHOSTS, SiteStatus
 from brokers.adapters.types import Queue
+from brokers.backup_storage.selection import BackupScope
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut
 from brokers.features.backups.operations.verify import PROGRESS_INTERVAL_S, read_back, throttle
-from brokers.features.backups.selection import BackupScope
 from brokers.features.standby.temporary_site import (
     check_disk_space,
     promote_and_publish,
@@ -39,11 +39,11 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Parameters
-from brokers.utils import plurals
-from brokers.utils.formatting import duration, size
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy
+from brokers.text import plurals
+from brokers.text.formatting import duration, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy
 
 REMOVAL_COUNTERS: Final = ("expired", "dead_lettered", "dropped")
 """The keys of ``Queue.counts`` for the messages that a queue without consumers can remove."""

@@ -14,13 +14,14 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.standby import SiteStatus, StrandedQueue
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import read_manifest
+from brokers.backup_storage.store import Store
 from brokers.features.backups.integrity import store_mismatch
-from brokers.features.backups.keys import Keys
-from brokers.features.backups.manifest import read_manifest
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
-from brokers.features.backups.store import Store
 from brokers.features.standby.operations.base import SiteOperation
+from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     BackgroundOperation,
@@ -33,11 +34,10 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, JsonObject, TransferParameters
 from brokers.framework.operations.risks import Risk
-from brokers.utils import plurals
-from brokers.utils.generators import map_yields
-from brokers.utils.naming import queue_name
-from brokers.utils.translatable import gettext as _
-from brokers.utils.translatable import gettext_lazy, join_texts
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, join_texts
 
 
 class RejoinParameters(TransferParameters):

@@ -22,6 +22,7 @@ from brokers.adapters.interfaces.topology import (
     RoutingResult,
 )
 from brokers.adapters.listing import Listing, Query
+from brokers.bodies.json_text import InexactNumber, exact_float
 from brokers.features.links.graph import link_graph, links_with_statistics
 from brokers.features.topology.views.traffic import traffic_context
 from brokers.framework.live import topology_graph
@@ -31,8 +32,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
 from brokers.framework.live.watcher import get_state
 from brokers.framework.ui.listing import ListingPage, sortable_column
-from brokers.utils.authorization import VIEW
-from brokers.utils.json_text import InexactNumber, exact_float
+from brokers.permissions.authorization import VIEW
 
 REFRESH_INTERVAL_S = 4.0
 """Interval at which topology pages poll the cluster. It is long because the topology rarely changes."""

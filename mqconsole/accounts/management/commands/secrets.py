@@ -10,14 +10,14 @@ from django.core.management.base import BaseCommand, CommandParser
 from django.db import connection, transaction
 from django.db.models import Model
 
-from brokers.management.subcommands import Subcommands
-from brokers.utils.encrypted_fields import (
+from brokers.db.encrypted_fields import (
     EncryptedJSONField,
     decrypt,
     encrypt,
     is_encrypted,
     uses_current_key,
 )
+from brokers.management.subcommands import Subcommands
 from mqconsole.accounts.mfa import ENCRYPTION_LABEL
 
 

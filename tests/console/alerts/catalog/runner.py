@@ -20,7 +20,7 @@ from brokers.adapters.types import ClusterUpdate
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
-from brokers.utils import safe_http
+from brokers.network import safe_http
 from monitoring import heartbeats
 from monitoring.alerts import builtin, evaluation, judgment
 from monitoring.models import Channel, Notification, Route

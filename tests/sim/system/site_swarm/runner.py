@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST
-from brokers.embedded.engine.management.links import host
+from brokers.embedded.engine.links import host
 from brokers.embedded.engine.node.cluster import replication
 from tests.sim.system.faults import FAULTS, FaultInjector
 from tests.sim.system.loop import Loop

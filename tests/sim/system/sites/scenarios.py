@@ -18,11 +18,11 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import describ
 from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.queue.following import MAX_HOPS, LogHead
 from brokers.embedded.engine.management.log_source import LogSource
-from brokers.embedded.engine.management.standby.definitions import StandbyDefinitions
-from brokers.embedded.engine.management.standby.follower import PROGRESS_INTERVAL_S, Follower
 from brokers.embedded.engine.node.queues.forwarder import Forwarder
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.node_process import Node
+from brokers.embedded.engine.standby.definitions import StandbyDefinitions
+from brokers.embedded.engine.standby.follower import PROGRESS_INTERVAL_S, Follower
 from tests.sim.system.faults import FaultInjector
 from tests.sim.system.sites.ledger import MOVED_QUEUE, Message, Property, SiteViolation, message_id, require
 from tests.sim.system.sites.pair import Pair, stored_ids

@@ -16,7 +16,7 @@ from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import parse_queue, parse_rates
 from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.embedded.engine.core.links.uri import redact_uris
-from brokers.utils import safe_http
+from brokers.network import safe_http
 from tests.unit.adapters.rabbitmq import stub_api
 from tests.unit.adapters.rabbitmq.api_responses import classic, node, shop_cluster
 

@@ -11,7 +11,7 @@ from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.features.queues.operations import DeclareQueue
 from brokers.models import Cluster
-from brokers.utils import safe_http
+from brokers.network import safe_http
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, queue
 
 KEY: Final = ("/", "q")

@@ -13,8 +13,8 @@ from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
 from brokers.adapters.types import ClusterUpdate
 from brokers.framework.live.state import State
-from brokers.utils import safe_http
-from brokers.utils.permission_scope import Scope
+from brokers.network import safe_http
+from brokers.permissions.permission_scope import Scope
 from tests.unit.adapters.rabbitmq.api_responses import node, queue, shop_cluster
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.topology import Exchange, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.router import route
-from brokers.embedded.engine.management.links.federation import find_federation_links
+from brokers.embedded.engine.links.federation import find_federation_links
 from tests.unit.engine.metadata.support import Cluster
 
 HOP = ExchangeHop("amqp://up", Location("up", "/", "x"), Location("down", "/", "x"), 2, {"down"})

@@ -16,10 +16,10 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode
 from brokers.embedded.engine.core.links.frames import FRAME_MAX
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
-from brokers.embedded.engine.management.links import link
-from brokers.embedded.engine.management.links.client import Client, LinkError
-from brokers.embedded.engine.management.links.host import get_tls_context
-from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
+from brokers.embedded.engine.links import link
+from brokers.embedded.engine.links.client import Client, LinkError
+from brokers.embedded.engine.links.host import get_tls_context
+from brokers.embedded.engine.links.shovel import Shovel, find_shovels
 from brokers.embedded.engine.node.pacing import Lane, current_lane
 from brokers.embedded.engine.node.scheduler import Scheduler
 

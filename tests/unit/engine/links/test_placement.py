@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from brokers.embedded.engine.core.metadata.parameters import Parameter
-from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
-from brokers.embedded.engine.management.links.supervisor import MAX_INACTIVE_S, LinkSupervisor
+from brokers.embedded.engine.links.shovel import Shovel, find_shovels
+from brokers.embedded.engine.links.supervisor import MAX_INACTIVE_S, LinkSupervisor
 
 VALUE = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
 [SPEC] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", VALUE)}))

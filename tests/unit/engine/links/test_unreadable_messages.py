@@ -10,7 +10,7 @@ from brokers.embedded.engine.core.amqp.frames import content_frames
 from brokers.embedded.engine.core.amqp.properties import HEADER, HEADERS
 from brokers.embedded.engine.core.links.frames import FRAME_MAX, FrameReader, Message
 from brokers.embedded.engine.core.metadata.parameters import Parameter
-from brokers.embedded.engine.management.links.shovel import Shovel, find_shovels
+from brokers.embedded.engine.links.shovel import Shovel, find_shovels
 
 EDITS = {"dest-add-forward-headers": True, "dest-publish-properties": {"app_id": "new"}}
 UNKNOWN_TYPE = b"\1a?1234"

@@ -10,6 +10,8 @@ import zlib
 import pytest
 import zstandard
 
+from brokers.bodies.editable_body import EditableBody, encoding_of
+from brokers.bodies.message_body import Body, decode_bodies
 from brokers.embedded.engine.control.dead_letter_causes import body_shape
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
@@ -27,8 +29,6 @@ from brokers.embedded.engine.core.messages.searchable_body import (
     decoding_hints,
 )
 from brokers.embedded.engine.storage.search import CHUNK_BYTES, find_matching_ranges
-from brokers.utils.editable_body import EditableBody, encoding_of
-from brokers.utils.message_body import Body, decode_bodies
 
 TEXT = '{"customer": "Zoë", "order": 4711}'
 BODY = TEXT.encode()

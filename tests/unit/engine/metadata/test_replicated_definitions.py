@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import (
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
-from brokers.embedded.engine.management.standby.definitions import (
+from brokers.embedded.engine.standby.definitions import (
     MAX_ENTRY_BYTES,
     StandbyDefinitions,
     split_into_entries,

@@ -32,7 +32,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     ResourceKind,
 )
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
-from brokers.embedded.engine.management.standby.roles import SiteApi
+from brokers.embedded.engine.standby.roles import SiteApi
 
 PLACE = {"size": 1, "nodes": [1], "local": 1}
 BINDING = Binding("/", "amq.topic", ResourceKind.QUEUE, "orders", "#")

@@ -12,8 +12,8 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition
 from brokers.embedded.engine.core.queue.salvage import build_tombstone
+from brokers.embedded.engine.management import confirmed_reads
 from brokers.embedded.engine.management.log_source import LogSource
-from brokers.embedded.engine.management.standby import base
 from tests.unit.engine.node.support import assemble
 
 
@@ -51,7 +51,7 @@ def test_tombstone_is_not_read() -> None:
 
 
 def test_leader_that_may_be_deposed_reports_no_head(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base, "CONFIRM_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(confirmed_reads, "CONFIRM_TIMEOUT_S", 0.0)
     source = build_source({5: build_replica()}, is_confirmed=False)
     assert not asyncio.run(source.do_poll_logs(api.PollLogs()))["poll"]["heads"]
 

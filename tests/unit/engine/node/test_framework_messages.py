@@ -16,7 +16,7 @@ from brokers.embedded.engine.control.dead_letter_causes import (
     cause_from_headers,
     last_death,
 )
-from brokers.utils.trace_links import trace_link
+from brokers.framework.ui.trace_links import trace_link
 from tests.celery_client import TRACE_ID, TRACEPARENT
 
 ETA = datetime(2031, 5, 6, 7, 8, tzinfo=UTC)

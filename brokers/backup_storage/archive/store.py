@@ -1,0 +1,155 @@
+"""Archive storage: one folder per archive next to the backups, on any fsspec file system.
+
+File names are generated here and never taken from an archive, so no path can escape the store's root.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import ClassVar, Final, NamedTuple
+
+from brokers.backup_storage.errors import BackupError, StoreFailed
+from brokers.backup_storage.store import Store, storage_error
+from brokers.text.translatable import gettext as _
+
+HEAD_FILE: Final = "head.json"
+IDENTITY_FILE: Final = "identity"
+FENCE_FILE: Final = "fence"
+MAX_FENCE_BYTES: Final = 200
+TAKEOVER_DELAY_S: Final = 1.0
+"""A new writer waits this long for a write that its predecessor started before the fence changed."""
+FILE_PATTERN: Final = re.compile(
+    r"identity|fence|head\.json|segments/[0-9]{8}\.json\.zst|carry/[0-9]{8}\.json\.zst"
+    r"|definitions/[0-9]{10}\.json\.zst|chunks/[0-9]{10}(-[0-9]{10})?\.mqa"
+    r"|bases/[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8}/(list\.json\.zst|state\.zst|[0-9]{6}\.mqb\.zst)"
+)
+FOLDER_PATTERN: Final = re.compile(
+    r"segments|carry|definitions|chunks|bases(/[0-9]{1,20}-[0-9]{1,20}-[0-9a-f]{8})?"
+)
+
+
+class Fence(NamedTuple):
+    """Identifies the only writer of an archive: the epoch of its site, and a token within that site."""
+
+    epoch: int = 0
+    token: str = ""
+
+
+def check_epoch(name: str, epoch: int, site_epoch: int) -> None:
+    """Raise BackupError if the archive was written in a later ``epoch`` than that of this site."""
+    if epoch > site_epoch:
+        raise BackupError(
+            _(
+                "archive %(name)s belongs to a site with epoch %(epoch)s, but this site has epoch %(own)s; "
+                "rejoin that site as its standby, or start a new archive"
+            )
+            % {"name": name, "epoch": epoch, "own": site_epoch}
+        )
+
+
+class ArchiveStore(Store):
+    """The archives under one storage URL. All methods raise BackupError on storage errors."""
+
+    file_pattern: ClassVar = FILE_PATTERN
+    _fence: Fence | None = None
+
+    def claim(self, name: str, fence: Fence, head_epoch: int) -> None:
+        """Become the archive's writer. Later writes and deletions fail once another writer has claimed it.
+
+        Raises BackupError if a site with a higher epoch has written the fence file or the head. The head alone is
+        not enough, because every round of a former primary replaces it.
+        """
+        self._fence, stored = fence, self._read_fence(name)
+        check_epoch(name, max(stored.epoch, head_epoch), fence.epoch)
+        if stored != fence:
+            self.write(name, FENCE_FILE, f"{fence.epoch} {fence.token}\n".encode())
+            time.sleep(TAKEOVER_DELAY_S)
+
+    def _read_fence(self, name: str) -> Fence:
+        try:
+            match = re.fullmatch(rb"(\d+) (\w*)\n", self.read_slice(name, FENCE_FILE, 0, MAX_FENCE_BYTES))
+        except StoreFailed:
+            raise
+        except BackupError:
+            return Fence()  # The file is missing.
+        return Fence(int(match[1]), match[2].decode()) if match else Fence()
+
+    def _check_fence(self, name: str) -> None:
+        if self._fence is not None and self._read_fence(name) != self._fence:
+            raise BackupError(_("another archiver has taken over archive %s") % name)
+
+    def write(self, name: str, file: str, data: bytes) -> None:
+        """Write a file and read it back, so that a lost or torn write is never recorded as archived."""
+        if file not in (FENCE_FILE, IDENTITY_FILE):
+            self._check_fence(name)
+        super().write(name, file, data)
+        if self.read_slice(name, file, 0, len(data) + 1) != data:
+            raise BackupError(
+                f"{file} of archive {name} differs from what was just written; check {self.url}"
+            )
+
+    def _create_folders(self, name: str, file: str) -> None:
+        # Only the identity file creates the archive's folder. No other write succeeds on an empty mount point.
+        if file == IDENTITY_FILE:
+            super()._create_folders(name, file)
+        for folder in reversed(Path(file).parents[:-1]):
+            (self._folder(name) / folder).mkdir(exist_ok=True)
+
+    def exists(self, name: str, file: str) -> bool:
+        try:
+            return bool(self._files.exists(self._path(name, file)))
+        except OSError as error:
+            raise storage_error(f"cannot check for {file} of archive {name}", error) from error
+
+    def read_range(self, name: str, file: str, offset: int, size: int) -> bytes:
+        """Read ``size`` bytes at ``offset``. Raises BackupError if the file is too short."""
+        data = self.read_slice(name, file, offset, offset + size)
+        if len(data) != size:
+            raise BackupError(
+                f"{file} of archive {name} is truncated: cannot read {size} bytes at offset {offset}"
+            )
+        return data
+
+    def list_folder(self, name: str, folder: str) -> list[str]:
+        """Return a folder's entries as ``folder/name``, or an empty list if it does not exist."""
+        if not FOLDER_PATTERN.fullmatch(folder):
+            raise BackupError(f"{folder!r:.100} is not an archive folder")
+        path = f"{self._folder(name)}/{folder}"
+        try:
+            self._files.invalidate_cache()
+            entries = self._files.ls(path, detail=False)  # ``exists`` would turn any error into False
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise storage_error(f"cannot list {folder} of archive {name}", error) from error
+        names = (f"{folder}/{entry.rstrip('/').rsplit('/', 1)[-1]}" for entry in entries)
+        # Skip temporary files left behind by a writer that was killed.
+        return sorted(
+            name for name in names if FILE_PATTERN.fullmatch(name) or FOLDER_PATTERN.fullmatch(name)
+        )
+
+    def remove(self, name: str, files: Iterable[str]) -> None:
+        """Delete files from an archive, ignoring missing ones."""
+        for file in files:
+            self._check_fence(name)
+            try:
+                self._files.rm_file(self._path(name, file))
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                raise storage_error(f"cannot delete {file} of archive {name}", error) from error
+
+    def remove_base_snapshot(self, name: str, folder: str) -> None:
+        """Delete a base snapshot, its listing first, so that a partial one never looks complete."""
+        if not FOLDER_PATTERN.fullmatch(folder) or "/" not in folder:
+            raise BackupError(f"{folder!r:.100} is not a base snapshot folder")
+        self.remove(name, [f"{folder}/list.json.zst"])
+        try:
+            self._files.rm(f"{self._folder(name)}/{folder}", recursive=True)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise storage_error(f"cannot delete {folder} of archive {name}", error) from error

@@ -1,0 +1,1 @@
+"""Decodes, formats, edits and masks untrusted message bodies."""

@@ -1,0 +1,286 @@
+"""Replaces sensitive values in text, JSON and AMQP tables. See docs/decisions/0126-masking.md.
+
+All input is untrusted, so masking takes linear time: no pattern backtracks into a run of characters, or fails
+again from each position within one. In case of doubt, too much is masked.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, Final
+from urllib.parse import unquote
+
+from brokers.bodies.json_text import JSON_TOKEN
+from brokers.content_encoding import detect_compression
+from brokers.patterns.wildcards import matcher
+
+MASK: Final = "[masked]"
+MAX_PATH_CHARS: Final = 255
+_MAX_ROUTING_KEY_CHARS: Final = 255
+_SWAP_SEPARATORS: Final = str.maketrans("/.", "./")
+MIN_CARD_DIGITS, MAX_CARD_DIGITS = 13, 19
+_MAX_PARTIAL_TOKEN_CHARS: Final = len(r"\ud83d\ude00")
+
+_USER_PROPERTIES: Final = "x-mqtt-user-properties"
+"""Holds names and values in turn, if MQTT's user properties do not fit in a table."""
+_SYNONYMS: Final = (
+    ("correlation-id", "x-correlation-id", "correlation-data"),
+    ("reply-to", "x-reply-to-topic", "response-topic"),
+    ("message-id", "amqp-message-id"),
+    ("expiration", "original-expiration", "x-mqtt-expires-at", "message-expiry-interval"),
+    ("cc", "bcc", "x-original-cc", "routing-keys"),
+)
+"""The names that one field has in AMQP, MQTT and STOMP, and in the copies of dead-lettering and federation."""
+_NAMES_OF_FIELD: Final = {name: names for names in _SYNONYMS for name in names}
+_AMQP_1_0_PREFIX: Final = "x-amqp-1.0-"
+"""RabbitMQ 3 stores the properties of an AMQP 1.0 message in such headers, in an encoding that is not read here."""
+
+# UUIDs, trace IDs and digests are matched first and left unchanged: a few in 1,000 contain a valid card number.
+_DIGIT_GROUPS: Final = re.compile(
+    r"\b(?i:[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12})\b"
+    r"|\b(?=(?:\d*+[a-f]){3})(?:[\da-f]{32}|[\da-f]{40}|[\da-f]{64})\b"
+    r"|(\d{4,}+(?:[\s._+-]{1,3}\d++)*)(\.\.\.|…)?"
+)
+_MIN_CARD_PREFIX: Final = 22
+"""Lower numbers are Unix times or dates such as 20261229-030000, and one in ten of them has a valid checksum."""
+# The causes of dead letters have "#" in place of digits.
+_EMAIL: Final = re.compile(r"(?<![\w.%+#-])[\w.%+#-]++(?:'[\w.%+#-]++)?@[\w#-]++(?:\.[\w#-]++|\.\.\.)+")
+_TOKEN: Final = re.compile(
+    r"(?<![A-Za-z0-9])(?:(?:(?i:bearer)|Basic(?! [A-Z]?[a-z]++\b)) ++|eyJ|[sr]k_(?:live|test)_|sk-|gh[pousr]_"
+    r"|github_pat_|glpat-|xox[a-z]-|AKIA|AIza)[\w.~+/=#-]{8,}+|-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?s:.*)"
+)
+_ENCODED_RUN: Final = re.compile(r"[A-Za-z0-9+/_-]{12,}+(?:\r?\n[A-Za-z0-9+/]++)*={0,2}")
+_UNICODE_ESCAPE: Final = re.compile(r"(?<!\\)\\++u([0-9a-fA-F]{4})")
+_REVERSED_LAST_WORD: Final = re.compile(r'[^\s",;<>{}\[\]]*+[\d\s._+-]*+')
+
+
+def _has_luhn_checksum(digits: str) -> bool:
+    doubled = sum(sum(divmod(2 * int(digit), 10)) for digit in digits[-2::-2])
+    return (doubled + sum(map(int, digits[::-2]))) % 10 == 0
+
+
+def _mask_card(match: re.Match[str]) -> str:
+    """Mask a run of digit groups if adjacent ones form a card number, or if the publisher has shortened it."""
+    groups = re.split(r"\D+", match[1] or "")
+    for start, first in enumerate(groups):
+        if len(first) < 4 or int(first[:2]) < _MIN_CARD_PREFIX:
+            continue
+        digits = ""
+        for group in groups[start : start + MAX_CARD_DIGITS]:
+            digits += group
+            if len(digits) > MAX_CARD_DIGITS:
+                break
+            if match[2] or (len(digits) >= MIN_CARD_DIGITS and _has_luhn_checksum(digits)):
+                return MASK
+    return match[0]
+
+
+PATTERNS: Final[Mapping[str, Callable[[str], str]]] = {
+    "token": partial(_TOKEN.sub, MASK),
+    "email": partial(_EMAIL.sub, MASK),
+    "card": partial(_DIGIT_GROUPS.sub, _mask_card),
+}
+"""The built-in patterns in the order of application. A token or an address may contain a card number."""
+
+
+def parse_path(path: str) -> str:
+    """Return the suffix that the paths of matching fields have: ".card.number" for ``$.card[*].number``.
+
+    Array indexes are ignored, as is everything before an inner wildcard. Raises ``ValueError``.
+    """
+    names = re.sub(r"\[(?:\d+|\*)?\]", "", path.removeprefix("$")).removesuffix(".*")
+    suffix = _child_path("", re.split(r"\.\.|(?<![^.])\*\.", names)[-1].removeprefix("."))
+    if not re.fullmatch(r"(?:\.[^][.*,]++)+", suffix):
+        raise ValueError(f"{path!r} is not a path of field names")
+    return suffix
+
+
+def _normalize_name(name: str) -> str:
+    return name.lower().replace("_", "-")  # AMQP's correlation_id is STOMP's correlation-id.
+
+
+def _child_path(path: str, name: str) -> str:
+    # Protobuf and many serializers turn card_number into cardNumber.
+    return f"{path}.{name.lower().replace('_', '').replace('-', '')}"[-MAX_PATH_CHARS - 1 :]
+
+
+@dataclass(frozen=True)
+class Mask:
+    """A set of masking rules, each of the form "path:$.iban", "header:x-api-*" or "pattern:card"."""
+
+    rules: frozenset[str] = frozenset()
+
+    def __bool__(self) -> bool:
+        return bool(self.rules)
+
+    def hides_header(self, name: str, path: str = "") -> bool:
+        """Return whether the whole value of the header or property ``name`` is masked, under any of its names."""
+        name = _normalize_name(name)
+        if name.startswith(_AMQP_1_0_PREFIX):
+            return bool(self)
+        return any(
+            _child_path(path, synonym).endswith(self._paths)
+            or any(matches(synonym) for matches in self._header_matchers)
+            for synonym in _NAMES_OF_FIELD.get(name, (name,))
+        )
+
+    def apply_to_value(self, value: Any, path: str = "") -> Any:
+        """Mask an AMQP table or one of its values, in the JSON form of ``table_values``."""
+        match value:
+            case {"$bytes": str(encoded)} if len(value) == 1:
+                return MASK if self._mask_encoded(encoded) == MASK else value
+            case {"$table": dict(table)} if len(value) == 1:
+                return {"$table": self.apply_to_value(table, path)}
+            case dict():
+                return {
+                    self.apply_to_text(name): self._apply_to_field(name, item, path)
+                    for name, item in value.items()
+                }
+            case list():
+                return [self.apply_to_value(item, path) for item in value]
+            case str():
+                return self.apply_to_text(value)
+        return MASK if self._hides_number(str(value)) else value
+
+    def _apply_to_field(self, name: str, value: Any, path: str) -> Any:
+        if self.hides_header(name, path):
+            return MASK
+        if name != _USER_PROPERTIES or not isinstance(value, list):
+            return self.apply_to_value(value, _child_path(path, name))
+        return [
+            self._apply_to_field(str(value[index - 1]), item, path)
+            if index % 2
+            else self.apply_to_value(item)
+            for index, item in enumerate(value)
+        ]
+
+    def apply_to_body(self, text: str, *, is_truncated: bool = False) -> str:
+        """Mask a decoded body. JSON stays valid, and keeps the notation of all other values."""
+        if not _is_json(text.removeprefix("\ufeff"), is_truncated):
+            return self.apply_to_text(text, is_truncated=is_truncated)
+        masked = "".join(self._json_pieces(text))
+        return _without_last_word(masked) if is_truncated else masked
+
+    def apply_to_text(self, text: str, *, is_truncated: bool = False) -> str:
+        """Mask unstructured text, including values in base64, hex, URL encoding and JSON escapes."""
+        if "%" in text or "\\u" in text:
+            # In the cause of a dead letter, "%40" has become "%#".
+            unescaped = _UNICODE_ESCAPE.sub(
+                lambda match: chr(int(match[1], 16)), unquote(text.replace("%#", "@"))
+            )
+            if (masked := self._mask_plain(unescaped)) != unescaped:
+                text = masked.encode("utf-8", "backslashreplace").decode()
+        # Cards come last: digits in hex data may look like one, and the rest could then not be decoded.
+        text = self._mask_plain(text, ("token", "email"))
+        if "@" in text and len(text) <= _MAX_ROUTING_KEY_CHARS and "://" not in text:
+            # In the routing key of an MQTT message, dots and slashes have changed places.
+            text = self._mask_plain(text.translate(_SWAP_SEPARATORS), ("email",)).translate(_SWAP_SEPARATORS)
+        text = self._mask_plain(_ENCODED_RUN.sub(lambda match: self._mask_encoded(match[0]), text), ("card",))
+        return _without_last_word(text) if is_truncated else text
+
+    def _values(self, kind: str) -> list[str]:
+        return [rule.partition(":")[2] for rule in self.rules if rule.startswith(f"{kind}:")]
+
+    @cached_property
+    def _paths(self) -> tuple[str, ...]:
+        return tuple(map(parse_path, self._values("path")))
+
+    @cached_property
+    def _header_matchers(self) -> list[Callable[[str], bool]]:
+        return [matcher(_normalize_name(pattern)) for pattern in self._values("header")]
+
+    @cached_property
+    def _field_label(self) -> re.Pattern[str]:
+        """Matches the name of a masked field where it introduces a value, as in XML or a Python ``repr``."""
+        names = "|".join("[-_]?".join(map(re.escape, path.rpartition(".")[2])) for path in self._paths)
+        names = re.sub(r"\d", r"[\g<0>#]", names)  # as in the causes of dead letters
+        return re.compile(rf"""(?<!\w)_?(?:{names})[]\\"'\s]*+[:=>]|[<:](?:{names})\s""", re.IGNORECASE)
+
+    def _mask_plain(self, text: str, patterns: Iterable[str] = PATTERNS) -> str:
+        if self._paths and (label := self._field_label.search(text)):
+            text = text[: label.end()] + MASK  # The format is unknown, and so is the end of the value.
+        for name in patterns:
+            if f"pattern:{name}" in self.rules:
+                text = PATTERNS[name](text)
+        return text
+
+    def _mask_encoded(self, run: str) -> str:
+        letters = "".join(run.split()).rstrip("=")
+        # Zero bits complete the last group, whose padding may be missing or cut off.
+        for decode, encoded in (
+            (bytes.fromhex, letters.removeprefix("0x")),
+            (base64.urlsafe_b64decode, letters + "A" * (-len(letters) % 4)),
+        ):
+            with suppress(ValueError):  # The run is not in this encoding.
+                data = decode(encoded)
+                text = data.decode(errors="replace")
+                if detect_compression(data) or self._mask_plain(text) != text:
+                    return MASK
+        return run
+
+    def _hides_number(self, number: str) -> bool:
+        # A large double is written as 4.111111111111111E15. Other digits after the point are only a fraction.
+        is_large = re.search(r"[eE]\+?\d", number)
+        return MASK in self._mask_plain(number.replace(".", "") if is_large else number.partition(".")[0])
+
+    def _json_pieces(self, text: str) -> Iterator[str]:
+        """Yield the masked form of valid JSON, or of its beginning, in pieces."""
+        parents: list[str] = []
+        path, last_string, end = "", "", 0
+        tokens = JSON_TOKEN.finditer(text)
+        is_hidden = False
+        for match in tokens:
+            yield text[end : match.start()]
+            token, end = match[0], match.end()
+            if is_hidden:
+                end, token, is_hidden = _skip_value(match, tokens), f'"{MASK}"', False
+            elif token in ("{", "["):
+                parents.append(path)
+            elif token in ("}", "]") and parents:
+                path = parents.pop()
+            elif token == ":" and parents:  # noqa: S105  a JSON token, not a secret
+                path = _child_path(parents[-1], last_string)
+                is_hidden = path.endswith(self._paths)
+            elif token.startswith('"'):
+                try:
+                    last_string = json.loads(token)
+                except ValueError:  # The text ends inside this string.
+                    token = self.apply_to_text(token)
+                else:
+                    if (masked := self.apply_to_text(last_string)) != last_string:
+                        token = json.dumps(masked, ensure_ascii=False)
+            elif len(token) >= MIN_CARD_DIGITS and self._hides_number(token):
+                token = f'"{MASK}"'
+            yield token.encode("utf-8", "backslashreplace").decode()
+        yield text[end:]
+
+
+def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:
+    """Consume the JSON value that starts with the token ``first``, and return the offset of its end."""
+    depth, last = int(first[0] in ("{", "[")), first
+    while depth and (token := next(tokens, None)):
+        depth, last = depth + (token[0] in ("{", "[")) - (token[0] in ("}", "]")), token
+    return last.end()
+
+
+def _is_json(text: str, is_truncated: bool) -> bool:
+    """Return whether ``text`` is valid JSON or, if it is truncated, valid up to its last token."""
+    try:
+        json.loads(text, parse_int=str, parse_float=str)
+    except json.JSONDecodeError as error:
+        is_at_end = error.msg.startswith("Unterminated") or error.pos >= len(text) - _MAX_PARTIAL_TOKEN_CHARS
+        return is_truncated and is_at_end and error.pos > 0
+    except RecursionError:
+        return False
+    return True
+
+
+def _without_last_word(text: str) -> str:
+    """Remove the end of a truncated text, which may be too short a part of a sensitive value to be recognized."""
+    return _REVERSED_LAST_WORD.sub("", text[::-1], count=1)[::-1]

@@ -1,0 +1,29 @@
+"""``python -m brokers.embedded.archiver MQ_HOME``: run the archiver. A supervisor starts it."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import sys
+import threading
+from pathlib import Path
+
+from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.embedded.archiver.service import ArchiverService
+from brokers.embedded.engine.json_log import create_formatter
+from brokers.embedded.engine.safe_log import RateLimit
+
+
+def main() -> int:
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(create_formatter("archiver"))
+    handler.addFilter(RateLimit())
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    home, stop = Path(sys.argv[1]), threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    ArchiverService(EmbeddedCluster(home, is_console=False), home).run(stop)
+    return 0 if stop.is_set() else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

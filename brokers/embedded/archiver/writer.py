@@ -1,0 +1,503 @@
+"""Write an archive in rounds, each of which advances all logs to the time the round started.
+
+Like a backup (``brokers.features.backups.consistent_cut``), a round asks the leaders for their log positions twice:
+settlements apply up to the first position and publishes up to the second. Every message confirmed before the
+round started is therefore included unless it was already settled, and a message that a consumer moved between
+queues is never missing from both.
+
+A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
+another history than the archive, for example after a rollback of its data, and a new timeline starts. So does
+every promotion of a site.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import Final
+
+from brokers.adapters.definition_items import mask_definitions
+from brokers.adapters.entries import decode_entries, extend_checksum
+from brokers.adapters.errors import ClusterError, ClusterUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.logs import (
+    MAX_FULL_LOG_ENTRIES,
+    METADATA_GROUP,
+    LoggedQueue,
+    LogHead,
+    LogPoll,
+    ReadPosition,
+    TopologySnapshot,
+)
+from brokers.backup_storage.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
+from brokers.backup_storage.archive.chunks import RoundFile, chunk_path
+from brokers.backup_storage.archive.coverage import (
+    ALL_QUEUES,
+    MAX_STALENESS_S,
+    Gap,
+    Key,
+    Reason,
+    retention_start,
+)
+from brokers.backup_storage.archive.manifest import (
+    ArchivedLogStart,
+    ArchiveHead,
+    BaseSnapshot,
+    Deletion,
+    Round,
+)
+from brokers.backup_storage.archive.manifest_writer import ManifestWriter
+from brokers.backup_storage.archive.queue_index import ArchivedLog
+from brokers.backup_storage.archive.scan import IntegrityScan
+from brokers.backup_storage.archive.store import ArchiveStore, Fence
+from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.manifest import File
+from brokers.backup_storage.parts import put_file
+from brokers.embedded.archiver.retention import prune
+from brokers.text.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+MAX_POLL_BYTES: Final = 16 << 20
+"""The log entries that one node returns in a round. If more remain, the next round starts immediately."""
+PRUNE_INTERVAL_S: Final = 3600.0
+SNAPSHOT_RETRY_DELAY_S: Final = 10.0
+READ_RETRY_S: Final = 30.0
+"""A log that its leader cannot read for this long, as after damage to an entry, restarts from a snapshot."""
+
+_Polls = Mapping[str, LogPoll]
+"""The answers of the nodes that responded to a poll."""
+
+
+class SiteChanged(ClusterError):
+    """The site is not the primary of the archiver's epoch. Only a new ``Archiver`` can continue."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSettings:
+    """The interval between base snapshots of a changing queue, and the retention period."""
+
+    snapshot_interval_s: float
+    retention_s: float
+
+
+class Archiver:
+    """Creates or resumes the archive ``name`` and copies new Raft log entries into it."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        name: str,
+        cluster_name: str,
+        keys: Keys,
+        store: ArchiveStore,
+        fence: Fence | None = None,
+    ) -> None:
+        self.has_more = False
+        """True if the next round should start immediately."""
+        self._fence = fence or Fence()
+        self._cluster_name = cluster_name
+        self._logs = cluster.logs()
+        self._boots: Mapping[str, str] = {}
+        """The boot IDs of the nodes that responded in the last round."""
+        self._snapshot_writer = BaseSnapshotWriter(cluster, store, keys, name)
+        self._jobs: dict[int, BaseSnapshotJob] = {}
+        self._canceled_jobs: list[BaseSnapshotJob] = []
+        """Jobs that were asked to stop but may still be writing."""
+        self._retry_at: dict[int, float] = {}
+        """Group -> monotonic time after which a failed snapshot may be retried."""
+        self._keys = keys
+        self._store = store
+        self._name = name
+        self._open_archive: tuple[ManifestWriter, IntegrityScan] | None = None
+        self._last_known_round = 0
+        self._declared: TopologySnapshot | None = None
+        self._declared_by: tuple[str, str] | None = None
+        """The metadata leader that returned ``_declared``, and its boot ID."""
+        self._written: TopologySnapshot | None = None
+        """The last archived definitions."""
+        self._restarts: dict[int, Reason] = {}
+        """Groups whose archived log cannot be continued. The next round starts them again."""
+        self._unreadable_since: dict[int, float] = {}
+        self._needs_snapshot: set[int] = set()
+        """Groups whose log cannot be read from the first entry."""
+        self._next_prune_at = 0.0
+
+    def resume(self, last_known_round: int = 0) -> None:
+        """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
+
+        Raises BackupError if the store does not have the archive, or it is signed with another key.
+        """
+        self._last_known_round = last_known_round
+        self._open()
+
+    def _open(self) -> tuple[ManifestWriter, IntegrityScan]:
+        for group in list(self._jobs):
+            self._cancel_snapshot(group)
+        self._written = None
+        manifest = ManifestWriter.open(
+            self._store, self._keys, self._name, self._cluster_name, self._last_known_round, self._fence
+        )
+        self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
+        return self._open_archive
+
+    def close(self) -> None:
+        """Stop the archiver and abandon any base snapshots in progress."""
+        for job in self._jobs.values():
+            job.stop_requested = True
+        self._snapshot_writer.close()
+
+    def write_round(self, settings: ArchiveSettings) -> ArchiveHead:
+        """Archive the new entries of all logs, and return the new head.
+
+        Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
+        """
+        manifest, scan = self._open_archive or self._open()
+        try:
+            manifest.check_head()
+            groups = set(manifest.archived_logs.queues)
+            scan.check()
+            for group in groups - set(manifest.archived_logs.queues):
+                self._cancel_snapshot(group)
+            self._write_round(manifest, settings)
+        except BackupError:
+            self._open_archive = None  # The round may be partly written, so only the store knows the state.
+            raise
+        self._last_known_round = manifest.head.round
+        return manifest.head
+
+    def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
+        moment = _next_round_time(manifest)
+        declared, first_polls, has_definitions = self._poll_topology(manifest)
+        if not declared.is_writable or declared.epoch != self._fence.epoch:
+            raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
+        # The step from epoch 0 to 1 only adds a standby. Every other step is a promotion.
+        is_promoted = declared.epoch > max(manifest.head.epoch, 1)
+        manifest.head = replace(manifest.head, epoch=declared.epoch)
+        if is_promoted or declared.cluster != manifest.segment.cluster_id:
+            self._change_cluster(manifest, declared.cluster)
+        self._boots = {node: poll.boot for node, poll in first_polls.items()}
+        restarts = self._find_restarts(manifest, declared)
+        round_, self.has_more = self._build_round(manifest, declared, moment, first_polls, restarts, settings)
+        if not has_definitions:
+            round_ = replace(round_, behind=(METADATA_GROUP, *round_.behind))
+        deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
+        keys: dict[int, Key] = {METADATA_GROUP: ALL_QUEUES} | {
+            queue.group: queue.key for queue in declared.queues
+        }
+        # A queue whose archived state is dropped has no recent state either, however short its gap is.
+        dropped = {manifest.archived_logs.queues[group].key for group in round_.gone}
+        lagging: dict[Key, Reason] = {
+            keys[group]: "restart" if keys[group] in dropped or group in self._restarts else "lag"
+            for group in round_.behind
+        }
+        is_new_timeline = "timeline" in restarts.values()
+        if is_new_timeline:
+            logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
+        manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
+        self._written = declared
+        if time.monotonic() >= self._next_prune_at:
+            self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
+            since = retention_start(manifest.head.gaps, moment, settings.retention_s)
+            prune(self._store, self._keys, manifest, since, self._folders_in_progress)
+
+    def _poll(
+        self, nodes: Collection[str], archived_logs: Mapping[int, ArchivedLog], max_bytes: int
+    ) -> _Polls:
+        """Poll ``nodes`` concurrently, and skip those that do not respond."""
+        positions = [ReadPosition(group, log.end, log.checksum) for group, log in archived_logs.items()]
+        with ThreadPoolExecutor(max(1, len(nodes))) as pool:
+            tasks = {node: pool.submit(self._logs.poll, node, positions, max_bytes) for node in nodes}
+        polls = {}
+        for node, task in tasks.items():
+            try:
+                polls[node] = task.result()
+            except ClusterError as error:
+                logger.debug("cannot poll the logs of %s: %s", node, error)
+        return polls
+
+    def _poll_topology(self, manifest: ManifestWriter) -> tuple[TopologySnapshot, _Polls, bool]:
+        """Return the cluster's definitions, the ends of the logs, and whether the definitions are current."""
+        declared = self._declared or self._logs.topology_snapshot()
+        polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
+        index, node = max(((poll.metadata_index, node) for node, poll in polls.items()), default=(0, ""))
+        if not index:
+            nodes = self._logs.topology_snapshot().nodes
+            if self._declared is not None and nodes != declared.nodes:
+                self._declared = replace(declared, nodes=nodes)
+            if self._declared is None or not polls:
+                raise ClusterUnavailable(
+                    "the cluster's metadata has no leader; start a majority of the nodes"
+                )
+        # A rollback restarts the nodes, and can lead to the same index with other definitions.
+        elif self._declared is None or (index, (node, polls[node].boot)) != (
+            declared.index,
+            self._declared_by,
+        ):
+            declared = self._declared = self._logs.topology_snapshot(node)
+            self._declared_by = node, polls[node].boot
+            polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
+        return declared, polls, bool(index)
+
+    def _change_cluster(self, manifest: ManifestWriter, cluster_id: str) -> None:
+        if manifest.head.round:
+            self._restarts |= dict.fromkeys((METADATA_GROUP, *manifest.archived_logs.queues), "timeline")
+            manifest.start_segment(cluster_id)
+        else:
+            manifest.segment = replace(manifest.segment, cluster_id=cluster_id)
+
+    def _find_restarts(self, manifest: ManifestWriter, declared: TopologySnapshot) -> dict[int, Reason]:
+        """Return the Raft groups that must be archived from scratch, with the reason for each.
+
+        Also cancels the base snapshots in progress whose queue's log may have been replaced.
+        """
+        restarts, self._restarts = self._restarts, {}
+        queues = {queue.group: queue for queue in declared.queues}
+        for group, archived_log in manifest.archived_logs.queues.items():
+            if group in queues and not _is_same_queue(queues[group], archived_log):
+                restarts[group] = "timeline"  # the group ID was used again
+        for group, job in list(self._jobs.items()):
+            # A queue's history can be replaced only if all of its nodes restart.
+            has_restarted = not any(
+                job.boots.get(node, "") == self._boots.get(node) for node in job.queue.nodes
+            )
+            if (
+                has_restarted
+                or group in restarts
+                or group not in queues
+                or not _is_same_queue(queues[group], job.queue)
+            ):
+                self._cancel_snapshot(group)
+        return restarts
+
+    def _build_round(
+        self,
+        manifest: ManifestWriter,
+        declared: TopologySnapshot,
+        moment: float,
+        first_polls: _Polls,
+        restarts: Collection[int],
+        settings: ArchiveSettings,
+    ) -> tuple[Round, bool]:
+        """Store the new log entries. Return their manifest record and whether more work is waiting."""
+        number = manifest.head.round + 1
+        queues = {q.group: q for q in declared.queues}
+        gone = [group for group in manifest.archived_logs.queues if group not in queues or group in restarts]
+        existing = {
+            group: archived_log
+            for group, archived_log in manifest.archived_logs.queues.items()
+            if group not in gone
+        }
+        started = self._start_archiving_logs(
+            [q for group, q in queues.items() if group not in existing], first_polls, manifest
+        )
+        archived_logs = existing | {item.group: ArchivedLog.from_start(item, number) for item in started}
+        self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
+        polls = self._poll(first_polls, archived_logs, MAX_POLL_BYTES)
+        # A node that has restarted between the polls may have had another history in the first one.
+        first_logs = _merge_logs(first_polls[node] for node in polls if polls[node].boot == self._boots[node])
+        logs = _merge_logs(polls.values())
+        is_truncated = sum(len(data) for _head, data in logs.values()) >= MAX_POLL_BYTES
+        chunk = RoundFile.empty(self._name, self._keys)
+        # The groups that this round archives completely, and the index up to which their settlements apply.
+        cuts: dict[int, int] = {}
+        for group in sorted(archived_logs.keys() & first_logs.keys() & logs.keys()):
+            archived_log, (head, data) = archived_logs[group], logs[group]
+            if self._copy_log(chunk, archived_log, head, data, is_truncated=is_truncated):
+                cuts[group] = max(archived_log.cut, min(first_logs[group][0].index, head.index))
+        bases = [
+            BaseSnapshot(item.group, 0, moment, manifest.segment.number) for item in started if item.end == 0
+        ]
+        bases += self._collect_snapshots(cuts)
+        with_base = {base.group for base in bases}
+        behind = {
+            group
+            for group in queues
+            if group not in cuts or not (group in with_base or archived_logs[group].base)
+        }
+        if chunk.frames:
+            self._store.write(self._name, chunk_path(number), bytes(chunk.data))
+        item = Round(
+            number=number,
+            moment=moment,
+            chunk=chunk_path(number) if chunk.frames else "",
+            frames=tuple(chunk.frames),
+            settled={str(group): cut for group, cut in cuts.items() if cut < logs[group][0].index},
+            behind=tuple(sorted(behind)),
+            gone=tuple(gone),
+            begun=tuple(started),
+            bases=tuple(bases),
+            definitions=self._store_definitions(manifest, declared, number),
+        )
+        return item, bool(self._restarts) or is_truncated
+
+    def _start_archiving_logs(
+        self, queues: list[LoggedQueue], polls: _Polls, manifest: ManifestWriter
+    ) -> list[ArchivedLogStart]:
+        """Start archiving new queues, from the first log entry or from a base snapshot's index."""
+        started, logs = [], _merge_logs(polls.values())
+        for queue in queues:
+            if queue.group not in logs:
+                continue
+            job, head = self._jobs.get(queue.group), logs[queue.group][0]
+            if job is not None:
+                # A snapshot that was opened after the poll can be ahead of the head.
+                if job.index is not None and job.index <= head.index:
+                    started.append(_build_log_start(queue, job.index, job.checksum))
+            elif head.index <= MAX_FULL_LOG_ENTRIES and queue.group not in self._needs_snapshot:
+                started.append(_build_log_start(queue, 0, 0))
+            else:
+                self._start_snapshot(queue, manifest, head.index)
+        return started
+
+    def _copy_log(
+        self, chunk: RoundFile, log: ArchivedLog, head: LogHead, data: bytes, *, is_truncated: bool
+    ) -> bool:
+        """Add the entries in ``data``. Return whether the log then equals the leader's."""
+        group, end, checksum, job = log.group, log.end, log.checksum, self._jobs.get(log.group)
+        for entry in decode_entries(data, group):
+            end, checksum = entry.index, extend_checksum(checksum, entry)
+            if job is not None:
+                job.record_checksum(end, checksum)
+        if data:
+            chunk.add(group, log.end + 1, end, data, checksum)
+        outcome, unreadable_since = (
+            head.compare(end, checksum),
+            self._unreadable_since.pop(group, time.monotonic()),
+        )
+        if outcome == "behind" and not (data or is_truncated):
+            if time.monotonic() - unreadable_since < READ_RETRY_S:
+                self._unreadable_since[group] = unreadable_since
+            else:
+                outcome = "released"
+        if outcome == "released" and end:
+            text = "archiving of queue %r in vhost %r restarts from a new base snapshot: cannot read entry %d"
+            logger.warning(text, log.name, log.vhost, end + 1)
+        if outcome in ("released", "diverged"):
+            self._restarts[group] = "restart" if outcome == "released" else "timeline"
+            if outcome == "released" or not log.verified:  # Reading it from its start again would not help.
+                self._needs_snapshot.add(group)
+        return outcome == "current"
+
+    # -- base snapshots
+
+    def _collect_snapshots(self, cuts: Mapping[int, int]) -> list[BaseSnapshot]:
+        """Return the finished base snapshots that are ready for the manifest, and schedule retries of failed ones.
+
+        A snapshot waits until its queue's log is archived and verified up to the snapshot's index.
+        """
+        completed = []
+        for group, job in list(self._jobs.items()):
+            if not job.is_finished or (job.base is not None and job.base.index > cuts.get(group, -1)):
+                continue
+            del self._jobs[group]
+            job.raise_if_crashed()
+            if job.base is not None and job.matches_archived_log(job.base.index):
+                completed.append(job.base)
+                continue
+            reason = job.error or "the replica has another history than the archived log"
+            logger.warning(
+                "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, reason
+            )
+            self._retry_at[group] = time.monotonic() + SNAPSHOT_RETRY_DELAY_S
+        return completed
+
+    def _schedule_snapshots(
+        self,
+        queues: Mapping[int, LoggedQueue],
+        archived_logs: Mapping[int, ArchivedLog],
+        manifest: ManifestWriter,
+        stale_before: float,
+    ) -> None:
+        """Start a base snapshot of each queue that has none, or that has changed and whose snapshot is too old."""
+        for group, archived_log in archived_logs.items():
+            newest = archived_log.base
+            if newest is None or (newest.made <= stale_before and archived_log.end > newest.index):
+                self._start_snapshot(queues[group], manifest, archived_log.end, archived_log.checksum)
+
+    def _start_snapshot(
+        self, queue: LoggedQueue, manifest: ManifestWriter, min_index: int, checksum: int | None = None
+    ) -> None:
+        """Start a snapshot at ``min_index`` or later. ``checksum`` identifies the archived log there."""
+        if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
+            return
+        segment, boots = manifest.segment.number, self._boots
+        job = self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        if checksum is not None:
+            job.record_checksum(min_index, checksum)
+
+    def _cancel_snapshot(self, group: int) -> None:
+        job = self._jobs.pop(group, None)
+        if job is not None:
+            job.stop_requested = True
+            self._canceled_jobs.append(job)
+
+    def _folders_in_progress(self) -> set[str]:
+        """Return the snapshot folders that are being written or are not yet recorded in the manifest."""
+        self._canceled_jobs = [job for job in self._canceled_jobs if not job.is_finished]
+        return {job.folder for job in (*self._jobs.values(), *self._canceled_jobs)}
+
+    # -- helpers
+
+    def _store_definitions(
+        self, manifest: ManifestWriter, declared: TopologySnapshot, number: int
+    ) -> File | None:
+        if self._written is declared and manifest.archived_logs.definitions is not None:
+            return None
+        definitions = (
+            declared.definitions if self._keys.encrypting else mask_definitions(declared.definitions)
+        )
+        raw = json.dumps(definitions).encode()
+        return put_file(self._store, self._keys, self._name, f"definitions/{number:010}.json.zst", raw)
+
+
+def _merge_logs(polls: Iterable[LogPoll]) -> dict[int, tuple[LogHead, bytes]]:
+    """Return the logs of all nodes. If a queue's leader has changed during the poll, the longer log counts."""
+    return dict(
+        sorted((item for poll in polls for item in poll.logs.items()), key=lambda item: item[1][0].index)
+    )
+
+
+def _find_deletions(
+    manifest: ManifestWriter, declared: TopologySnapshot, round_: Round, *, is_promoted: bool
+) -> list[Deletion]:
+    """Return the restorable queues that ``round_`` found missing. After a promotion, they have other uids."""
+    queues = {queue.key: queue for queue in declared.queues}
+    return [
+        Deletion(log.group, log.vhost, log.name, manifest.head.moment, round_.moment)
+        for log in (manifest.archived_logs.queues[group] for group in round_.gone)
+        if not log.delayed and log.base is not None
+        if log.key not in queues or not (is_promoted or _is_same_queue(queues[log.key], log))
+    ]
+
+
+def _next_round_time(manifest: ManifestWriter) -> float:
+    """Return the time of the next round.
+
+    Round times must increase. If the clock was set back, the repeated time range is recorded as a gap.
+    """
+    now, head = math.floor(time.time() * 1000) / 1000, manifest.head
+    is_recorded = any(gap.reason == "clock" and gap.overlaps(now, now) for gap in head.gaps)
+    if head.moment - now > MAX_STALENESS_S and not is_recorded:
+        logger.error(
+            "the clock is %.0f s behind the last round of archive %s", head.moment - now, head.archive
+        )
+        manifest.add_gaps([Gap(now - MAX_STALENESS_S, head.moment, "clock")])
+    return max(now, round(head.moment + 0.001, 3))
+
+
+def _is_same_queue(queue: LoggedQueue, other: LoggedQueue | ArchivedLog) -> bool:
+    # Earlier releases archived no ``uid``. The checksum of the log then reveals another queue.
+    return (queue.group, queue.key) == (other.group, other.key) and other.uid in ("", queue.uid)
+
+
+def _build_log_start(queue: LoggedQueue, end: int, checksum: int) -> ArchivedLogStart:
+    return ArchivedLogStart(
+        queue.group, queue.vhost, queue.name, dict(queue.arguments), end, checksum, queue.delayed, queue.uid
+    )

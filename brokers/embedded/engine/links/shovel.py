@@ -1,0 +1,358 @@
+"""Dynamic shovels: https://www.rabbitmq.com/docs/shovel-dynamic."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import secrets
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from math import inf
+from typing import Any, Final
+from zlib import crc32
+
+from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import Reply
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.amqp.properties import decode_selected_headers
+from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.embedded.engine.core.amqp.table import Timestamp
+from brokers.embedded.engine.core.links.definitions import ShovelDefinition, parse_shovel
+from brokers.embedded.engine.core.links.forwarding import DELAY_FIELD
+from brokers.embedded.engine.core.links.frames import Message
+from brokers.embedded.engine.core.links.shovel_messages import ShovelRewriter
+from brokers.embedded.engine.core.links.upstream import declare_if_missing, exists
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
+from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.changes.parameters import MAX_PARAMETERS
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, Parameter
+from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
+from brokers.embedded.engine.core.session.stream import CURSOR_ARGUMENT, OFFSET_ARGUMENT
+from brokers.embedded.engine.links.client import Client, PermanentLinkError
+from brokers.embedded.engine.links.host import LinkHost
+from brokers.embedded.engine.links.link import Link, LinkSpec
+
+MAX_CHECKPOINTED_PREFETCH: Final = 1000
+CHECKPOINT_INTERVAL_S: Final = 1.0
+"""Progress is saved at this interval, or earlier when the whole prefetch has been forwarded."""
+MIN_CHECKPOINT_INTERVAL_S: Final = 0.005
+REREAD_TIMEOUT_S: Final = 5.0
+"""A stream that delivers nothing for this long has no message at the requested offset."""
+_STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last"})
+_CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
+
+_log = logging.getLogger(__name__)
+
+
+def find_shovels(vhost: VHost) -> Iterator[LinkSpec]:
+    return (_build_spec(item) for item in tuple(vhost.parameters.values()) if item.component == SHOVEL)
+
+
+@lru_cache(MAX_PARAMETERS)
+def _build_spec(parameter: Parameter) -> LinkSpec:
+    shovel = parse_shovel(parameter.value)
+    sources, destinations = shovel.src_uris, shovel.dest_uris
+    source_key = None if shovel.src_exchange is None else shovel.src_exchange_key
+    source = LinkEnd(sources[0].redacted, shovel.src_queue, shovel.src_exchange, source_key)
+    destination = LinkEnd(
+        destinations[0].redacted, shovel.dest_queue, shovel.dest_exchange, shovel.dest_exchange_key
+    )
+    row = LinkRow(parameter.vhost, "shovel", parameter.name, "stopped", source, destination)
+    key, delay_s = f"{SHOVEL}:{parameter.name}", shovel.reconnect_delay or inf
+    return LinkSpec(key, Shovel, parameter, shovel, row, sources, destinations, delay_s)
+
+
+class Shovel(Link):
+    """A shovel. With a stream source or ``src-delete-after``, it saves its progress before each acknowledgement.
+
+    The checkpoint has these keys:
+
+    - ``source``, ``uris``, ``limit``: the settings that the progress belongs to.
+    - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) replaces ``next``.
+    - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
+      the checksum of a delivered message.
+    - ``is_restored``: the shovel was created from a backup, and has not run since.
+    - ``remaining``: the number of messages left to move.
+    - ``counted``: checksums of the counted messages whose acknowledgement may not have reached the source.
+    - ``queue``, ``binding``: the shovel's own queue for ``src-exchange``, and its exchange and routing key.
+    """
+
+    def __init__(self, host: LinkHost, spec: LinkSpec) -> None:
+        super().__init__(host, spec)
+        self._shovel: ShovelDefinition = spec.definition
+        self._rewriter = ShovelRewriter(self._shovel, spec.row.name, self.vhost, host.cluster_name)
+        self._is_stream = self._is_checkpointed = False
+        self._queue = ""
+        self._expected_offset = 0
+        """The offset at which the current connection has resumed, until its first delivery."""
+        self._prefetch = self._shovel.src_prefetch_count
+        self._quota: float = inf
+        """The number of further deliveries to forward."""
+        self._counted: set[int] = set()
+        self._repeated_tags: set[int] = set()
+        """The deliveries that were counted on an earlier connection."""
+        self._saving = asyncio.Lock()
+        self._is_delayed: dict[str, bool | None] = {}
+        """By destination of ``x-delay`` messages: True for a delayed exchange of RabbitMQ, None if unknown."""
+
+    async def prepare_destination(self, destination: Client) -> None:
+        shovel = self._shovel
+        if shovel.dest_queue and not shovel.dest_predeclared:
+            await _ensure_queue(destination, shovel.dest_queue, shovel.dest_queue_args)
+        self._is_delayed = dict.fromkeys(self._is_delayed)
+        destination.spawn(lambda: self._inspect_exchanges(destination))
+
+    async def _inspect_exchanges(self, destination: Client) -> None:
+        while True:
+            await self.wait_until(lambda: None in self._is_delayed.values())
+            for name in [name for name, is_delayed in self._is_delayed.items() if is_delayed is None]:
+                self._is_delayed[name] = await _is_rabbitmq_delayed_exchange(destination, name)
+            self.pump()
+
+    def can_publish(self, destination: Client) -> bool:
+        return None not in self._is_delayed.values() and super().can_publish(destination)
+
+    def on_return(self, message: Message) -> None:
+        """Ignore the return of a message that RabbitMQ's delayed exchange has stored."""
+        delay_ms = get_delay_ms(decode_selected_headers(message.header, ["x-delay"]))
+        if not (0 < delay_ms < 2**32 and self._is_delayed.get(split_route(message.route)[0])):
+            super().on_return(message)
+
+    async def prepare_source(self, source: Client) -> str:
+        shovel = self._shovel
+        self._queue = queue = await self._bind_queue(source) if shovel.src_queue is None else shovel.src_queue
+        if shovel.src_queue and not shovel.src_predeclared:
+            await _ensure_queue(source, queue, shovel.src_queue_args)
+        arguments = dict(arguments_from_json(shovel.src_consumer_args))
+        local = self.host.metadata.state.queue(source.vhost, queue) if source.is_local else None
+        self._is_stream = OFFSET_ARGUMENT in arguments or (
+            local.type == "stream" if local else await _is_remote_stream(source, queue)
+        )
+        self._is_checkpointed = self._is_stream or shovel.src_delete_after != "never"
+        await self._resume(source)
+        self._expected_offset = self.checkpoint.get("offset", 0)
+        if self._is_stream and source.is_mqconsole:
+            arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
+        if "offset" in self.checkpoint:
+            is_intact = not self.checkpoint.get("last") or await self._has_last_message(source, arguments)
+            arguments[OFFSET_ARGUMENT] = self.checkpoint["offset"] if is_intact else "first"
+        elif "since" in self.checkpoint:
+            arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
+        elif self._is_stream and arguments.get(OFFSET_ARGUMENT, "next") == "next":
+            await self._update(since=int(time.time()))
+        if self._quota:
+            await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
+        if self._is_checkpointed:
+            source.spawn(lambda: self._run_checkpoint_loop(source))
+        return queue
+
+    async def _has_last_message(self, source: Client, arguments: dict[str, Any]) -> bool:
+        """Read the checkpoint's message again. It is missing or different if the stream was replaced."""
+        (offset, checksum), messages = self.checkpoint["last"], list[Message]()
+        forward, source.on_message = source.on_message, messages.append
+        await self.consume(source, self._queue, 1, arguments | {OFFSET_ARGUMENT: offset})
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.wait_until(lambda: messages), REREAD_TIMEOUT_S)
+        await self.cancel(source)
+        source.on_message = forward
+        if not messages:
+            return False
+        found = _read_offset(messages[0].header)
+        # If retention has removed the message, all remaining ones follow the checkpoint.
+        return bool(found > offset or (found, crc32(messages[0].body)) == (offset, checksum))
+
+    async def _bind_queue(self, source: Client) -> str:
+        """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""
+        queue: str = self.checkpoint.get("queue") or f"shovel: {self.row.name[:50]} {secrets.token_hex(6)}"
+        await self._update(queue=queue)
+        await _ensure_queue(source, queue, self._shovel.src_queue_args | {INTERNAL_PURPOSE: SHOVEL})
+        exchange, key = binding = [self._shovel.src_exchange or "", self._shovel.src_exchange_key]
+        await source.call(m.QueueBind(queue, exchange, key))
+        if (previous := self.checkpoint.get("binding", binding)) != binding:
+            await source.call(m.QueueUnbind(queue, *previous))
+        await self._update(binding=binding)
+        return queue
+
+    async def clean_up(self) -> None:
+        if "queue" in self.checkpoint:
+            await self.call_source(m.QueueDelete(self.checkpoint["queue"]))
+
+    async def _resume(self, source: Client) -> None:
+        """Continue from the checkpoint, unless an edit has changed the source or the limit."""
+        shovel, saved, limit = self._shovel, self.checkpoint, self._shovel.src_delete_after
+        progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
+        if self._is_checkpointed:
+            identity = [self._queue, shovel.src_consumer_args.get(OFFSET_ARGUMENT), self._is_stream]
+            uris = [uri.redacted for uri in self.spec.source_uris]
+            if "is_restored" in saved and self._is_stream and isinstance(identity[1], str | None):
+                progress["since"] = 0  # A start that is relative to the present would skip messages.
+            if saved.get("source") == identity and set(uris) & set(saved["uris"]):
+                kept = saved.keys() if saved["limit"] == limit else saved.keys() & _STREAM_KEYS
+                progress |= {key: saved[key] for key in kept}
+            progress |= {"source": identity, "uris": uris, "limit": limit}
+            if limit == "queue-length" and "remaining" not in progress:
+                progress["remaining"] = (await source.inspect_queue(self._queue, is_exact=True)).message_count
+            elif isinstance(limit, int):
+                progress.setdefault("remaining", limit)
+            self._quota = progress.get("remaining", inf)
+            self._prefetch = int(
+                min(shovel.src_prefetch_count or inf, MAX_CHECKPOINTED_PREFETCH, self._quota)
+            )
+        # A body that recurs identifies no message. Most redeliveries were not counted, so assume that.
+        self._counted = {item for item, count in Counter(progress.get("counted", ())).items() if count == 1}
+        self._repeated_tags = set()
+        await self.save_checkpoint(progress)
+
+    async def _update(self, **changes: object) -> None:
+        await self.save_checkpoint(self.checkpoint | changes)
+
+    def on_delivery(self, message: Message) -> None:
+        if self._is_stream:
+            message.stream_header = message.header
+            if self._expected_offset and not message.problem:
+                self._report_rewind(_read_offset(message.header))
+        if self._counted and message.is_redelivered and (checksum := crc32(message.body)) in self._counted:
+            # It is forwarded again, because a checksum does not prove that it is the same message.
+            self._counted.remove(checksum)
+            self._repeated_tags.add(message.tag)
+        elif self._quota:
+            self._quota -= 1
+        else:
+            self._counted.clear()  # No later delivery may be forwarded: its ack would cover this one.
+            return
+        super().on_delivery(message)
+
+    def _report_rewind(self, offset: int) -> None:
+        expected, self._expected_offset = self._expected_offset, 0
+        if offset < expected:
+            error = (
+                f"the stream was replaced or rolled back; resumed at offset {offset} instead of {expected}"
+            )
+            self.row = replace(self.row, error=error, error_at=time.time())
+            _log.warning("%s: %s", self, error)
+
+    def transform(self, message: Message) -> bool:
+        if self._is_stream:
+            message.header = rewrite_header(message.header, {}, _CURSOR_HEADER)
+        self._rewriter.rewrite(message, self.row.source.uri, self.row.destination.uri, time.time)
+        if message.route[0] and message.is_mandatory and DELAY_FIELD in message.header:
+            self._is_delayed.setdefault(split_route(message.route)[0])
+        return True
+
+    def acknowledge(self, source: Client) -> None:
+        if not self._is_checkpointed:
+            super().acknowledge(source)
+
+    async def acknowledge_last(self, source: Client) -> None:
+        if self._is_checkpointed:
+            await self._save_progress(source)
+            await self.commit_acks(source)
+            await self._update(counted=[])
+        else:
+            await super().acknowledge_last(source)
+
+    async def _run_checkpoint_loop(self, source: Client) -> None:
+        unacked, is_source_waiting = self.forwarder.unacked, False
+
+        def is_due() -> bool:
+            is_full = len(unacked) >= self._max_unacked or not self._quota or not source.may_read.is_set()
+            return (is_full or is_source_waiting) and self.forwarder.is_idle
+
+        while (remaining := self.checkpoint.get("remaining")) != 0:
+            self.row = replace(self.row, remaining=remaining)
+            await self.wait_until(lambda: unacked and not unacked[0].problem)
+            if self._is_stream and "offset" not in self.checkpoint:
+                # Starting at "next" again would skip messages after a failure.
+                await self._update(**_build_stream_progress(source, unacked[0], is_forwarded=False))
+            await asyncio.sleep(MIN_CHECKPOINT_INTERVAL_S)
+            try:
+                async with asyncio.timeout(CHECKPOINT_INTERVAL_S):
+                    await self.wait_until(is_due)
+            except TimeoutError:
+                # With message groups, the prefetch never fills: each delivery waits for the previous ack.
+                is_source_waiting = bool(self.row.backlog) and self.forwarder.is_idle and not self._is_stream
+            if not self._quota and self.forwarder.is_idle and source.may_read.is_set():
+                await self.cancel(source)
+            # Each ack lets the source deliver another message, which is requeued if it exceeds the quota.
+            is_prefetch_full = self._quota and len(unacked) >= self._max_unacked
+            await self._save_progress(source, self._quota if is_prefetch_full else inf)
+        parameter = self.spec.parameter
+        await self.host.commit(
+            commands.delete_parameter(self.vhost, SHOVEL, parameter.name, parameter.revision)
+        )
+
+    async def _save_progress(self, source: Client, max_count: float = inf) -> None:
+        async with self._saving:
+            if not (messages := self.forwarder.take_done(max_count)):
+                return
+            new = [message for message in messages if message.tag not in self._repeated_tags]
+            changes: dict[str, Any] = {}
+            if self._is_stream:
+                changes = _build_stream_progress(source, messages[-1], is_forwarded=True)
+            else:
+                # The source can redeliver at most one prefetch of messages.
+                counted = [*self.checkpoint.get("counted", ()), *(crc32(message.body) for message in new)]
+                changes["counted"] = counted[-MAX_CHECKPOINTED_PREFETCH:]
+            if "remaining" in self.checkpoint:
+                changes["remaining"] = self.checkpoint["remaining"] - len(new)
+            await self._update(**changes)
+            self.send_ack(source, messages)
+            self.pump()
+
+
+async def _is_rabbitmq_delayed_exchange(client: Client, name: str) -> bool:
+    """Read an exchange's type from the error for a conflicting declaration, which needs configure permission."""
+    declaration = m.ExchangeDeclare(name, "direct", durable=True)
+    try:
+        if not client.is_mqconsole and await exists(client.call, declaration):
+            await client.call(declaration)
+    except AmqpError as error:
+        return error.text.rstrip("'").endswith(f"'{DELAYED_EXCHANGE_TYPE}")
+    return False
+
+
+async def _is_remote_stream(client: Client, queue: str) -> bool:
+    """Ask for a consumer that every queue refuses, but a stream for another reason. AMQP cannot read the type."""
+    product, version = (client.server_properties.get(key) for key in ("product", "version"))
+    if client.is_mqconsole or (product == "RabbitMQ" and not re.match(r"3\.\d\.", str(version))):
+        arguments: dict[str, Any] = {OFFSET_ARGUMENT: "" if client.is_mqconsole else "next"}
+        try:
+            await client.call(m.BasicQos())
+            await client.call(m.BasicConsume(queue, arguments=arguments))
+        except AmqpError as error:
+            if error.code != Reply.PRECONDITION_FAILED:
+                raise
+            return "prefetch count is not set" in error.text
+        raise PermanentLinkError(f"cannot determine whether the source {queue!r} is a stream")
+    return False
+
+
+def _build_stream_progress(source: Client, message: Message, *, is_forwarded: bool) -> dict[str, Any]:
+    """Return the checkpoint's keys for resuming at ``message``, or after it if it ``is_forwarded``."""
+    offset = _read_offset(message.stream_header)
+    cursor, last = None, None
+    if source.is_mqconsole:
+        cursor = decode_selected_headers(message.stream_header, [CURSOR_ARGUMENT]).get(CURSOR_ARGUMENT)
+    else:
+        last = [offset, crc32(message.body)]
+    return {"offset": offset + is_forwarded, "cursor": cursor, "last": last}
+
+
+def _read_offset(header: bytes) -> int:
+    offset = decode_selected_headers(header, [OFFSET_ARGUMENT]).get(OFFSET_ARGUMENT)
+    if not isinstance(offset, int):
+        raise PermanentLinkError(f"the source is not a stream; remove {OFFSET_ARGUMENT} from the shovel")
+    return offset
+
+
+async def _ensure_queue(client: Client, name: str, arguments: dict[str, Any]) -> None:
+    declaration = m.QueueDeclare(name, durable=True, arguments=dict(arguments_from_json(arguments)))
+    await declare_if_missing(client.call, declaration)

@@ -1,0 +1,205 @@
+"""Gives a standby the definitions and the queues of its primary."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse, islice
+from typing import Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.core.messages.table_values import arguments_to_json
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.placement import group_size, requested_group_size
+from brokers.embedded.engine.core.metadata.replicated_definitions import (
+    DefinitionChanges,
+    SourceQueue,
+    describe_change,
+    encode_checkpoints,
+    encode_definitions,
+    is_checkpoint,
+)
+from brokers.embedded.engine.core.metadata.site import STAGING_PREFIX
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.management.confirmed_reads import in_turns
+from brokers.embedded.engine.standby.base import SiteComponent
+
+MAX_ENTRY_BYTES: Final = 128 << 10
+MIN_COMMAND_BYTES: Final = MAX_ENTRY_BYTES // 100
+MAX_PASSES: Final = 4
+"""A change can remove other definitions, such as a replaced exchange's bindings. The next pass restores them."""
+MIN_RETRY_DELAY_S: Final = 1.0
+MAX_RETRY_DELAY_S: Final = 30.0
+MAX_LISTED_FAILURES: Final = 20
+
+_log = logging.getLogger(__name__)
+
+
+class StandbyDefinitions(SiteComponent):
+    """The last definitions that were read from the primary, and the commands that apply them to this site."""
+
+    version = ""
+    next_group = 0
+    queues: dict[int, SourceQueue]
+    """The primary's replicated queues, by their Raft group there."""
+    _lines: dict[bytes, None]
+    checkpoints: frozenset[bytes] | None = None
+    """The lines with the progress of links. ``apply`` omits them, because they must not precede the messages."""
+    applied_checkpoints: frozenset[bytes] | None = None
+    _failures: Mapping[str, str] = {}
+    """The reason for each change that has failed, by its ``describe_change``."""
+    _retry_at = _retry_delay_s = 0.0
+
+    async def load(self, definitions: api.ReplicatedDefinitions) -> None:
+        lines = await asyncio.to_thread(lambda: zlib.decompress(definitions["data"]).splitlines())
+        separator = lines.index(b"")
+        queues = [SourceQueue.decode(line) async for line in in_turns(lines[:separator])]
+        lines = lines[separator + 1 :]
+        self._lines = {line: None async for line in in_turns(lines) if not is_checkpoint(line)}
+        self.checkpoints = frozenset([line async for line in in_turns(lines) if is_checkpoint(line)])
+        self.queues = {queue.group: queue for queue in queues}
+        self.version, self.next_group = definitions["version"], definitions["next_group"]
+
+    @property
+    def is_retry_due(self) -> bool:
+        return bool(self._failures) and self._scheduler.now() >= self._retry_at
+
+    async def apply(self) -> None:
+        """Apply the definitions and declare missing queues. Those that fail become ``Site.failed_definitions``.
+
+        They are left out until ``is_retry_due``, and hold back no others.
+        """
+        is_retry = self.is_retry_due
+        if is_retry:
+            self.applied_checkpoints = None
+        postponed = {} if is_retry else self._failures
+        errors, previous = dict(postponed), None
+        for passes in range(MAX_PASSES + 1):
+            changes = await self._compare(
+                filterfalse(is_checkpoint, encode_definitions(self._state)), self._lines
+            )
+            pending = {describe_change(item): item async for item in self._list_commands(changes)}
+            due = [command async for name, command in in_turns(pending.items()) if name not in postponed]
+            if not due or pending.keys() == previous or passes == MAX_PASSES:
+                break
+            errors |= await self._commit_each(due)
+            previous = pending.keys()
+        self._failures = {
+            name: errors.get(name, "the standby's value differs after it was applied") for name in pending
+        } | dict.fromkeys(changes.unknown, "this kind of definition is unknown; upgrade the standby")
+        if not postponed:
+            self._retry_delay_s = (
+                min(MAX_RETRY_DELAY_S, 2 * self._retry_delay_s) if is_retry else MIN_RETRY_DELAY_S
+            )
+            self._retry_at = self._scheduler.now() + self._retry_delay_s
+        failures = islice(self._failures.items(), MAX_LISTED_FAILURES)
+        listed = tuple(f"{name:.500}: {reason:.500}" for name, reason in failures)
+        if listed != self._site.failed_definitions:
+            _log.warning("definitions that the standby cannot replicate: %s", "; ".join(listed[:3]) or "none")
+            await self._change_site(self._site, {"failed_definitions": listed})
+
+    async def _compare(self, own: Iterable[bytes], lines: Collection[bytes]) -> DefinitionChanges:
+        own_lines = {line: None async for line in in_turns(own)}
+        changes = DefinitionChanges(self._state)
+        async for line in in_turns(lines):
+            if line not in own_lines:
+                changes.add(line)
+        async for line in in_turns(own_lines):
+            if line not in lines:
+                changes.remove(line)
+        return changes
+
+    async def _list_commands(self, changes: DefinitionChanges) -> AsyncIterator[Command]:
+        place = self._placement(None)
+        async for command in in_turns(changes.before_queues()):
+            yield {**command, "place": place}
+        async for queue in in_turns(self.queues.values()):
+            # A delay queue comes with its exchange.
+            if queue.type != DELAY_QUEUE and queue.find_local(self._state) is None:
+                yield self._add_queue(queue, queue.vhost, queue.name, queue.type)
+        async for command in in_turns(changes.after_queues()):
+            yield command
+
+    async def apply_checkpoints(self, lines: frozenset[bytes] | None) -> None:
+        """Apply the ``checkpoints`` that were loaded before the poll of a complete round."""
+        if lines is None or lines is self.applied_checkpoints:
+            return
+        changes = await self._compare(encode_checkpoints(self._state), dict.fromkeys(sorted(lines)))
+        # One can only fail if its virtual host has failed. A retry of that makes this method apply them again.
+        await self.commit([*changes.before_queues(), *changes.after_queues()])
+        self.applied_checkpoints = lines
+
+    async def commit(self, pending: Sequence[Command]) -> list[str]:
+        """Commit commands on this standby, and return the errors of those that were rejected."""
+        return [f"{name}: {reason}" for name, reason in (await self._commit_each(pending)).items()]
+
+    async def _commit_each(self, pending: Sequence[Command]) -> dict[str, str]:
+        failures: dict[str, str] = {}
+        for batch in split_into_entries(pending):
+            result = await self._committer.commit(commands.replicate(self._site.version, batch))
+            failures |= {describe_change(batch[index]): reason for index, reason in result["failures"]}
+        return failures
+
+    def find_staging(self, source: SourceQueue) -> QueueInfo | None:
+        vhost = self._state.vhosts.get(CONSOLE_VHOST)
+        return None if vhost is None else vhost.queues.get(f"{STAGING_PREFIX}{source.group}")
+
+    def add_staging(self, source: SourceQueue) -> Command:
+        return self._add_queue(source, CONSOLE_VHOST, f"{STAGING_PREFIX}{source.group}", "classic")
+
+    def _add_queue(self, source: SourceQueue, vhost: str, name: str, type_: str) -> Command:
+        arguments, place = (
+            arguments_to_json(source.arguments),
+            self._placement(requested_group_size(source.arguments)),
+        )
+        return {
+            "op": "add_queue",
+            "vhost": vhost,
+            "name": name,
+            "type": type_,
+            "arguments": arguments,
+            "place": place,
+        }
+
+    def _placement(self, requested_size: object) -> Command:
+        size = group_size(requested_size, len(self._state.nodes))
+        return {"size": size, "nodes": self._directory.live_nodes(), "local": self._local.me.id}
+
+
+def split_into_entries(pending: Sequence[Command]) -> Iterator[list[Command]]:
+    """Divide commands among log entries, because the application of one entry cannot be interrupted.
+
+    The replacements of queues come first and stay together: a message may have moved from one to another.
+    """
+    if replacements := [command for command in pending if command.get("successor")]:
+        yield replacements
+    batch: list[Command] = []
+    room = MAX_ENTRY_BYTES
+    for command in (command for command in pending if not command.get("successor")):
+        # A policy is matched against all queues of its virtual host.
+        is_alone = "budget" in command or command["op"] in ("set_policy", "delete_policy")
+        size = MAX_ENTRY_BYTES if is_alone else max(MIN_COMMAND_BYTES, len(commands.encode_command(command)))
+        # A delayed exchange must not outlast its queue.
+        if batch and size > room and (batch[-1]["op"], command["op"]) != ("retire_queue", "delete_exchange"):
+            yield batch
+            batch, room = [], MAX_ENTRY_BYTES
+        batch.append(command)
+        room -= size
+    if batch:
+        yield batch
+
+
+def retire(
+    queue: QueueInfo, successor: int = 0, type_: str = "", rolled_back: Collection[int] = ()
+) -> list[Command]:
+    """Return the commands that remove ``queue``, and put the staging queue ``successor`` in its place."""
+    retirement = {
+        "group": queue.group,
+        "successor": successor,
+        "type": type_,
+        "is_rolled_back": queue.group in rolled_back,
+    }
+    return [{"op": "retire_queue", **retirement}]

@@ -1,0 +1,1 @@
+"""Helpers for network clients and servers: safe outgoing connections, fair limits and followed streams."""

@@ -1,0 +1,1 @@
+"""Formats numbers, names, labels and translatable strings for users."""

@@ -1,0 +1,25 @@
+"""Pluralized counts for operation messages, such as "1 message" and "2 queues"."""
+
+from __future__ import annotations
+
+from brokers.text.translatable import format_plural
+
+
+def messages(count: int) -> str:
+    return format_plural("%(count)s message", "%(count)s messages", count)
+
+
+def discarded(count: int) -> str:
+    return format_plural("Discarded %(count)s message.", "Discarded %(count)s messages.", count)
+
+
+def queues(count: int) -> str:
+    return format_plural("%(count)s queue", "%(count)s queues", count)
+
+
+def backups(count: int) -> str:
+    return format_plural("%(count)s backup", "%(count)s backups", count)
+
+
+def definitions(count: int) -> str:
+    return format_plural("%(count)s definition", "%(count)s definitions", count)

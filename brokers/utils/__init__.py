@@ -1,1 +1,0 @@
-"""Utilities that do not depend on models, adapters or features."""
