@@ -29,9 +29,9 @@ MODULES: Final = {
     ),
     "core/raft": "codec elections group liveness log multi node_context peers records types",
     "core/routing": "router tables topic traffic",
-    "core/session": (
-        "attachments codec deliveries expiry_and_limits leader link link_consumers link_publishes link_requests"
-        " link_settlements outbox publishes queue_commands recorder settlements standby_leader"
+    "core/queue_protocol": (
+        "attachments codec deliveries expiry_and_limits leader proxy proxy_consumers proxy_publishes"
+        " proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements standby_leader"
     ),
     "node": "clocks scheduler",
     "node/cluster": "applier peer_dispatcher peers replication sync_waiter",

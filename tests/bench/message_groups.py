@@ -17,9 +17,9 @@ from brokers.embedded.engine.core.amqp.table import encode_table
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.core.session.leader import QueueLeader
-from brokers.embedded.engine.core.session.settlements import ACK
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.bench.load import MeasurementError
 from tests.bench.processes import resident_mb
 from tests.bench.rawclient import RawClient, method, publish

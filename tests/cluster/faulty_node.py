@@ -1,7 +1,7 @@
 """A node with injected faults: ``python -m tests.cluster.faulty_node``, with the usual node options.
 
 Every replica fails to apply an entry that contains ``POISON``. On ``FAULTY_NODE``, a leader fails to deliver
-a message that contains ``LEADER_POISON``. Every link fails on a delivery that contains ``LINK_POISON``. The
+a message that contains ``LEADER_POISON``. Every proxy fails on a delivery that contains ``PROXY_POISON``. The
 first replica on ``FAULTY_NODE`` to apply an entry with ``DIVERGENCE_MARKER`` diverges. Replica states are
 compared continuously.
 
@@ -17,15 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.session.deliveries import Deliveries
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.messages import Deliver
+from brokers.embedded.engine.core.queue_protocol.deliveries import Deliveries
+from brokers.embedded.engine.core.queue_protocol.messages import Deliver
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.node.__main__ import main
 from brokers.embedded.engine.node.queues import scrub
 
 POISON = b"no replica can apply this"
 LEADER_POISON = b"no leader on one node can deliver this"
-LINK_POISON = b"no link can take this"
+PROXY_POISON = b"no proxy can take this"
 DIVERGENCE_MARKER = b"one replica keeps this otherwise"
 FAULTY_NODE = "node1"
 CLOCK_OFFSET_ENV = "MQ_TEST_AHEAD"
@@ -33,7 +33,7 @@ CLOCK_OFFSET_ENV = "MQ_TEST_AHEAD"
 
 def inject_faults() -> None:
     """Patch the faults into the engine."""
-    apply, read_pieces, receive = QueueState.apply, Deliveries._read_pieces, QueueLink.receive
+    apply, read_pieces, receive = QueueState.apply, Deliveries._read_pieces, QueueProxy.receive
     skip_divergence = [FAULTY_NODE not in sys.argv]
     scrub.ROUND_INTERVAL_S = 1.0
 
@@ -52,12 +52,12 @@ def inject_faults() -> None:
             raise ZeroDivisionError("planted")
         return result
 
-    def faulty_receive(self: QueueLink, node: int, message: Any) -> None:
-        if isinstance(message, Deliver) and any(LINK_POISON in data for _, _, _, data in message.pieces):
+    def faulty_receive(self: QueueProxy, node: int, message: Any) -> None:
+        if isinstance(message, Deliver) and any(PROXY_POISON in data for _, _, _, data in message.pieces):
             raise ZeroDivisionError("planted")
         receive(self, node, message)
 
-    QueueLink.receive = faulty_receive  # type: ignore[method-assign]
+    QueueProxy.receive = faulty_receive  # type: ignore[method-assign]
     QueueState.apply = faulty_apply  # type: ignore[method-assign]
     Deliveries._read_pieces = faulty_pieces  # type: ignore[method-assign]
 

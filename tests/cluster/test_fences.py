@@ -13,7 +13,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker, NackError
 
 from brokers.embedded.engine.core.queue.state import QueueState
-from tests.cluster.faulty_node import DIVERGENCE_MARKER, FAULTY_NODE, LEADER_POISON, LINK_POISON, POISON
+from tests.cluster.faulty_node import DIVERGENCE_MARKER, FAULTY_NODE, LEADER_POISON, POISON, PROXY_POISON
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -171,14 +171,14 @@ def test_consumers_of_fenced_queue_are_canceled(make_cluster: Callable[..., Clus
         )
 
 
-def test_fault_in_queue_link_disconnects_its_clients(make_cluster: Callable[..., Cluster]) -> None:
+def test_fault_in_queue_proxy_disconnects_its_clients(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster(nodes=1)
     cluster.program = FAULTY_NODE_ARGS
     cluster.start()
     with confirm_channel(cluster, "node1") as channel:
         channel.queue_declare("orders", durable=True)
-        publish(channel, "orders", b"1", LINK_POISON)
+        publish(channel, "orders", b"1", PROXY_POISON)
     with pytest.raises(ConnectionClosedByBroker):
         consume(cluster, "orders")
     with confirm_channel(cluster, "node1") as channel:
-        assert drain_bodies(channel, "orders") == [b"1", LINK_POISON]
+        assert drain_bodies(channel, "orders") == [b"1", PROXY_POISON]

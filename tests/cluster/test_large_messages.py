@@ -11,7 +11,7 @@ BODY_BYTES = 10 << 20
 
 def test_large_messages_cause_no_link_loss_or_redelivery(cluster: Cluster) -> None:
     def count_lost_links() -> int:
-        return sum(cluster.log_path(name).read_text().count("lost the link") for name in cluster.names)
+        return sum(cluster.log_path(name).read_text().count("lost the connection") for name in cluster.names)
 
     lost_in_earlier_tests = count_lost_links()
     with channel_on(cluster, "node1") as channel:

@@ -42,7 +42,7 @@ SUITES: Final = {
     # Malformed input, and large bodies that must not be copied.
     "unit": (
         "tests/unit/engine/amqp",
-        "tests/unit/engine/session/test_large_messages.py",
+        "tests/unit/engine/queue_protocol/test_large_messages.py",
     ),
 }
 

@@ -82,7 +82,7 @@ class Faults:
             for peer in self._world.nodes.values():
                 if peer is not node and self._rng.random() < 0.9:
                     delay = self._rng.uniform(0, 0.02)
-                    self._world.clock.after(delay, self._world.link_down, peer, node.id)
+                    self._world.clock.after(delay, self._world.connection_down, peer, node.id)
 
     def _restart(self, node: Node) -> None:
         if node.up or node.destroyed:
@@ -90,8 +90,8 @@ class Faults:
         node.start()
         for peer in self._world.nodes.values():
             if peer is not node and (self._is_detected() or self._healing):
-                self._world.clock.after(self._rng.uniform(0, 0.03), self._world.link_up, node, peer)
-                self._world.clock.after(self._rng.uniform(0, 0.03), self._world.link_up, peer, node)
+                self._world.clock.after(self._rng.uniform(0, 0.03), self._world.connection_up, node, peer)
+                self._world.clock.after(self._rng.uniform(0, 0.03), self._world.connection_up, peer, node)
 
     def _pause(self) -> None:
         node = self._victim()
@@ -128,7 +128,7 @@ class Faults:
         world.network.cuts.update(pairs)
         if self._is_detected():
             for a, b in pairs:
-                world.link_down(world.nodes[b], a)
+                world.connection_down(world.nodes[b], a)
         world.clock.after(self._rng.choice([0.1, 0.7, 1.5]), self._reconnect, pairs)
 
     def _reconnect(self, pairs: list[tuple[int, int]]) -> None:
@@ -136,8 +136,8 @@ class Faults:
         world.network.cuts.difference_update(pairs)
         if self._is_detected():
             for a, b in pairs:
-                world.link_up(world.nodes[a], world.nodes[b])
-                world.link_up(world.nodes[b], world.nodes[a])
+                world.connection_up(world.nodes[a], world.nodes[b])
+                world.connection_up(world.nodes[b], world.nodes[a])
 
     # Disks.
 
@@ -223,8 +223,8 @@ class Faults:
         world.nodes[number].start()
         for peer in world.nodes.values():
             if peer.id != number:
-                world.link_up(peer, world.nodes[number])
-                world.link_up(world.nodes[number], peer)
+                world.connection_up(peer, world.nodes[number])
+                world.connection_up(world.nodes[number], peer)
         self._replaced = (node.id, number)
 
     # Operators.

@@ -90,18 +90,18 @@ class World:
         for node in self.nodes.values():
             for peer in self.nodes.values():
                 if peer is not node:
-                    self.link_up(node, peer)
+                    self.connection_up(node, peer)
 
-    def link_up(self, node: Node, peer: Node) -> None:
+    def connection_up(self, node: Node, peer: Node) -> None:
         """Notify ``node`` that it is connected to ``peer``."""
         if node.up and peer.up and not node.paused and (node.id, peer.id) not in self.network.cuts:
-            node.multi.link_up(peer.id, peer.boot, self.clock.now)
+            node.multi.connection_up(peer.id, peer.boot, self.clock.now)
             node.schedule_turn()
 
-    def link_down(self, node: Node, peer: int) -> None:
+    def connection_down(self, node: Node, peer: int) -> None:
         """Notify ``node`` that its connection to ``peer`` is lost."""
         if node.up and not node.paused:
-            node.multi.link_down(peer, self.clock.now)
+            node.multi.connection_down(peer, self.clock.now)
             node.schedule_turn()
 
     def _client(self) -> None:

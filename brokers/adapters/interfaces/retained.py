@@ -16,7 +16,7 @@ from brokers.adapters.stream_gaps import Gap
 from brokers.adapters.types import QueueKey
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
-from brokers.embedded.engine.control.message_rows import Recipient as Recipient
+from brokers.embedded.engine.control.message_rows import Receiver as Receiver
 
 PREVIEW_BYTES: Final = 1024
 """The number of body bytes shown per message in a list."""

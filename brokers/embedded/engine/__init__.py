@@ -1,22 +1,10 @@
 """The embedded broker. It can be imported and run without Django.
 
 ``core`` contains the pure state machines, ``storage`` the on-disk log, ``node`` the components of a node,
-``control`` the protocol of the control API, and ``management`` its handlers. ``node_process`` assembles them.
+``control`` the protocol of the control API, and ``management`` its handlers. ``standby`` and ``links`` move
+messages to and from other clusters. ``node_process`` assembles them.
 
-Terms used throughout the package:
-
-- *group*: a Raft group, or its integer ID. Group 0 holds the cluster metadata, and each queue has its own.
-- *position*: the sequence number of a message in its queue, like a stream offset. (In ``storage``, a log position
-  is a segment number and a byte offset.)
-- *settled*: a message has left its queue (acked, expired, dropped, purged or dead-lettered). It stays readable
-  for history and replay while it is *retained*.
-- *route*: the exchange and routing key of a message, encoded as bytes. *header*: its AMQP content header.
-- *row*: a JSON object in the control API that describes one node, queue, connection or other resource.
-- *boot ID*: a random number that identifies one process of a node, and changes with every restart.
-- *peer link*: the connection between two nodes. *queue link*: a node's session with the leader of a queue, which
-  carries the publishes and deliveries of the node's clients.
-- *topology lease*: a time-limited assurance from a majority that the node's copy of the metadata is current.
-- *turn*: one event loop iteration in which the node processes pending work. *tick*: its 20 ms timer.
+The glossary in ``docs/architecture.md`` defines terms such as group, position, proxy, boot ID, turn and tick.
 """
 
 from pathlib import Path

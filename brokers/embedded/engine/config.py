@@ -47,8 +47,8 @@ _INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS)
 class NodeConfig:
     """A node's ID (1 to 65535, never reused), name, host (see ``hosts``), and ports.
 
-    ``peer`` is the cluster port, for peer links and control clients. ``management`` is the default port of the
-    management HTTP API.
+    ``peer`` is the cluster port, for peer connections and control clients. ``management`` is the default port of
+    the management HTTP API.
 
     ``certificate`` identifies its machine (see ``machine_keys``). It is empty in a single-machine cluster.
     """
@@ -505,7 +505,7 @@ class ClusterConfig:
         )
         return replace(self, nodes=tuple(nodes))
 
-    def links(self) -> machine_keys.TlsContexts | None:
+    def tls_contexts(self) -> machine_keys.TlsContexts | None:
         """Return the TLS contexts for other machines, or None on loopback. May raise ``ConfigError``."""
         if self.host == LOOPBACK:
             return None

@@ -78,7 +78,7 @@ from brokers.embedded.engine.node.cluster.rpc import Committer, RpcDispatcher
 from brokers.embedded.engine.node.cluster.snapshots import Compaction, Snapshots
 from brokers.embedded.engine.node.cluster.startup import Startup
 from brokers.embedded.engine.node.disk_scan import DiskScan
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import (
     AmqpListener,
     AmqpSocket,
@@ -167,8 +167,8 @@ class Node:
 
     # -- assembly -------------------------------------------------------------------------------------
 
-    def _build_cluster(self) -> ClusterLayer:
-        """Build the log, the metadata, the peer links and the topology lease."""
+    def _build_cluster(self) -> ClusterComponents:
+        """Build the log, the metadata, the peer connections and the topology lease."""
         local, scheduler, me = self.local, self.scheduler, self.local.me
         data_dir = local.config.data_dir(me.name)
         self.sync_marker = SyncMarker(data_dir.with_name(f"{me.name}.synced"))
@@ -196,7 +196,7 @@ class Node:
             clock,
             replication.reportable_position,
             lambda: metadata.state.format,
-            self._credentials.links,
+            self._credentials.tls,
             on_peer_record=replication.check_peer_record,
             scale_buffer=self.memory.scale_buffer,
         )
@@ -205,7 +205,7 @@ class Node:
         scheduler.on_tick(
             Phase.SLOW_CHECKS,
             lambda: clock.check(
-                peers.links, not metadata.state.by_group, metadata.state.site.clock_offset_ms
+                peers.connections, not metadata.state.by_group, metadata.state.site.clock_offset_ms
             ),
         )
         self.guard = SiteGuard(metadata)
@@ -228,11 +228,11 @@ class Node:
             scheduler,
             run_with_token=lambda *call: self.console_tokens.run(*call),
         )
-        return ClusterLayer(
+        return ClusterComponents(
             local, scheduler, clock, metadata, replication, peers, directory, lease, self.calls, self.guard
         )
 
-    def _build_cluster_services(self, cluster: ClusterLayer) -> None:
+    def _build_cluster_services(self, cluster: ClusterComponents) -> None:
         """Build the components that submit metadata commands, locate moved peers and detect slow disks."""
         scheduler, me, log = self.scheduler, self.local.me.id, self.replication.log
         self.forwarder = MetadataForwarder(cluster)
@@ -250,7 +250,9 @@ class Node:
             Phase.SLOW_CHECKS, lambda: disks.record_sample(me, log.stalled_for(scheduler.now()))
         )
 
-    def _build_messaging(self, cluster: ClusterLayer, listener_config: ListenerConfig) -> MessagingLayer:
+    def _build_messaging(
+        self, cluster: ClusterComponents, listener_config: ListenerConfig
+    ) -> MessagingComponents:
         """Build the queues, the flow control and the broker."""
         scheduler, peers = self.scheduler, self.peers
         connections: dict[Connection, str] = {}
@@ -292,11 +294,11 @@ class Node:
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: self.broker.events.report_alarms(self.alarms.active))
         committer = Committer(scheduler, self.broker.topology)
         self.mqtt = MqttSessions(cluster, self.broker, self.queues, self.lost_nodes)
-        return MessagingLayer(
+        return MessagingComponents(
             listener_config, self.sockets, self.broker, self.alarms, self.queues, committer, self.mqtt
         )
 
-    def _build_listener(self, messaging: MessagingLayer) -> None:
+    def _build_listener(self, messaging: MessagingComponents) -> None:
         """Build the components that accept clients, on the AMQP ports and through the cluster port."""
         config = messaging.listener_config
         self.ack_timeouts = AckTimeouts(self.scheduler, self.queues, self.sockets)
@@ -313,7 +315,7 @@ class Node:
             TunnelHandshake, self.local, self._credentials, partial(accept, is_tunneled=True)
         )
 
-    def _build_storage_maintenance(self, cluster: ClusterLayer) -> None:
+    def _build_storage_maintenance(self, cluster: ClusterComponents) -> None:
         """Build the components that reclaim, verify and repair the log."""
         scheduler, log = self.scheduler, self.replication.log
         self.snapshots = Snapshots(self.replication, self.queues, self.metadata)
@@ -329,7 +331,7 @@ class Node:
         scan_file = self.local.config.data_dir(self.local.me.name) / "log" / "scan"
         self.disk_scan = DiskScan(self.metadata, log, scan_file, self._scan_interval_s)
 
-    def _build_state_machines(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def _build_state_machines(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         """Build the components that react to committed entries and to the events of queues."""
         queues, service, snapshots = self.queues, self.service, self.snapshots
         self.replica_store = store = ReplicaStore(cluster, queues)
@@ -340,7 +342,7 @@ class Node:
         self.scheduler.on_tick(Phase.QUEUES, self.delays.tick)
         self.dead_letters = DeadLettering(
             self.metadata,
-            queues.link,
+            queues.proxy,
             lambda leader: queues.schedule_group(leader.group),
             queues.fences.guard,
             queues.exchange_taps,
@@ -353,7 +355,7 @@ class Node:
             cluster, service, queues, store, snapshots, memberships, machines, lifecycle, self._default_access
         )
 
-    def _build_statistics(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def _build_statistics(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         """Build this node's view of the cluster."""
         usage = UsageMeter(cluster, messaging)
         statistics = Statistics(
@@ -362,7 +364,7 @@ class Node:
         self.view = ClusterRows(cluster, messaging, statistics, QueueRows(cluster, messaging))
 
     def _build_control_api(
-        self, cluster: ClusterLayer, messaging: MessagingLayer, request_shutdown: Callable[[], None]
+        self, cluster: ClusterComponents, messaging: MessagingComponents, request_shutdown: Callable[[], None]
     ) -> None:
         """Build the control server and register the methods of the control API."""
         layers = cluster, messaging
@@ -387,7 +389,7 @@ class Node:
         self.control = ControlServer(
             self.api,
             credentials.secrets,
-            links=credentials.links,
+            links=credentials.tls,
             lookup_secret=lambda hello: (
                 sites.lookup_secret(hello) or machines.lookup_invitation_secret(hello)
             ),
@@ -456,7 +458,7 @@ class Node:
         _log.info("%s serves AMQP on %s, port %s (%s build)", me.name, " and ".join(hosts), me.amqp, BUILD)
 
     async def stop(self) -> None:
-        """Transfer leaderships, close the client connections, and close the peer links and the log."""
+        """Transfer leaderships, close the client connections, and close the peer connections and the log."""
         self.local.draining = True
         self.view.report_shutdown()
         await self.links.stop()
@@ -468,7 +470,7 @@ class Node:
         while self.scheduler.now() < deadline:
             # Messages acknowledged during a leader change would be redelivered unless the new leader learns
             # of it.
-            if not any(link.settling for link in self.queues.links.values()):
+            if not any(proxy.settling for proxy in self.queues.proxies.values()):
                 break
             await asyncio.sleep(TICK_S)
         self.lease.release()
@@ -502,7 +504,7 @@ class Node:
         try:
             self.broker.slice.run_deferred()
             started_at = time.monotonic()
-            self.queues.flush_links()
+            self.queues.flush_proxies()
             deadline = time.monotonic() + MAX_TURN_S
             self._process(deadline)
             if self.replication.has_unwritten_records:

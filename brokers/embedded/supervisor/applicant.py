@@ -89,13 +89,13 @@ class Application:
         check_node_ports(self._home, self._node)
         self._load()
         while not ClusterConfig.path(self._home).exists():
-            links = machine_keys.TlsContexts(self._folder, [self._state.machine.certificate])
+            tls = machine_keys.TlsContexts(self._folder, [self._state.machine.certificate])
             # The random key matches no client, so only the join secret is accepted.
             keyring = Keyring(secrets.token_bytes(SECRET_BYTES), ())
-            control = ControlServer(self, keyring, links=links, lookup_secret=self._lookup_secret)
+            control = ControlServer(self, keyring, tls=tls, lookup_secret=self._lookup_secret)
             try:
                 server = await port.listen(
-                    self._node.host, self._node.peer, {auth.CONTROL: control.accept}, dict, links
+                    self._node.host, self._node.peer, {auth.CONTROL: control.accept}, dict, tls
                 )
             except OSError as error:
                 raise HomeError(f"cannot use the cluster port {self._node.peer}: {error}") from error

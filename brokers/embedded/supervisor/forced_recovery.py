@@ -247,7 +247,7 @@ class ForcedRecovery:
         return await self._poll_nodes(
             "connect to all other nodes",
             api.ListSurvivors(),
-            lambda name, response: len(response["linked"]) == len(self._surviving_nodes) - 1,
+            lambda name, response: len(response["connected"]) == len(self._surviving_nodes) - 1,
         )
 
     def _newest_topology(self, responses: Responses) -> api.Survivors:
@@ -268,7 +268,7 @@ class ForcedRecovery:
                     f"the cluster has no node {name!r}; its nodes are {', '.join(sorted(members))}"
                 )
             if any(
-                known[name] in response["linked"] for response in responses.values()
+                known[name] in response["connected"] for response in responses.values()
             ) or await self._is_running(name):
                 raise RecoveryFailed(
                     f"{name} is still running. If its data is lost, stop mqconsole on its machine first"

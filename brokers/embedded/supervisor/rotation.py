@@ -64,7 +64,7 @@ class Rotator:
         self._nodes = sorted(node.name for node in self._config.nodes)
         self._old_secret = self._config.secret()
         self._old_password = self._config.console_password()
-        self._old_links = self._config.links()
+        self._old_tls = self._config.tls_contexts()
 
     def run(self) -> None:
         try:
@@ -134,11 +134,11 @@ class Rotator:
     def _client_with_old_credential(self, config: ClusterConfig) -> ControlClient:
         """Return a control client that uses the old value of the rotated credential, and no other old value."""
         is_secret = self._credential is Credential.SECRET
-        links: machine_keys.TlsContexts | None = config.links() if is_secret else self._old_links
-        if links is not None:
-            links.set_trusted({node.certificate for node in config.nodes})
+        tls: machine_keys.TlsContexts | None = config.tls_contexts() if is_secret else self._old_tls
+        if tls is not None:
+            tls.set_trusted({node.certificate for node in config.nodes})
         secret = self._old_secret if is_secret else config.secret()
-        return ControlClient(endpoints_of(config), secret, None if links is None else links.client)
+        return ControlClient(endpoints_of(config), secret, None if tls is None else tls.client)
 
     def _record_state(self, state: str) -> None:
         report = new_report(self._config, credential=str(self._credential), state=state)

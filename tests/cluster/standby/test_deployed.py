@@ -41,7 +41,7 @@ def sites(tmp_path: Path) -> Iterator[Sites]:
     with Machines(tmp_path, 1) as network, network.all[0].inside():
         homes = [tmp_path / "east", tmp_path / "west"]
         for home, port in zip(homes, (5672, 5772), strict=True):
-            assert ClusterConfig.ensure(home, 3, port, network.all[0].address).links() is not None
+            assert ClusterConfig.ensure(home, 3, port, network.all[0].address).tls_contexts() is not None
         with Cluster(homes[0], 3, base=5672) as east, Cluster(homes[1], 3, base=5772) as west:
             yield Site(east, tmp_path / "backups"), Site(west, tmp_path / "backups")
             print(east.log_tails(), west.log_tails())

@@ -16,7 +16,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, SITE_INVITATION, SITE_REHEARSAL, ControlError
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES
-from brokers.embedded.engine.standby.link import SiteLink
+from brokers.embedded.engine.standby.client import SiteClient
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 
@@ -58,7 +58,7 @@ def test_invitation_of_a_primary_reads_nothing(make_cluster: MakeCluster, creden
     read = api.BackupRead("uid 1 0", [])
 
     async def send(command: api.Command[Any]) -> None:
-        with closing(SiteLink([address], credential, key, has_tls=False)) as link:
+        with closing(SiteClient([address], credential, key, has_tls=False)) as link:
             await link.send(command)
 
     for command in (api.SiteDefinitions(), api.SiteOpen(vhost="/", name="orders"), api.SiteRead(1, read)):

@@ -19,7 +19,7 @@ from brokers.adapters.interfaces.retained import (
     History,
     Message,
     OutcomeFilter,
-    Recipient,
+    Receiver,
     Replay,
     ReplayTarget,
     Retained,
@@ -39,7 +39,7 @@ from tests.console.fakes.dead_letters import FakeDeadLetters
 HISTORY_URL = "/clusters/local/queues/~2F/hello/history/"
 REPLAY_URL = "/clusters/local/queues/~2F/hello/replay/"
 XSS_PAYLOAD = "<script>alert(1)</script>"
-RECIPIENT: Recipient = {
+RECIPIENT: Receiver = {
     "node": "node2",
     "tag": XSS_PAYLOAD,
     "connection": f"billing {XSS_PAYLOAD}",

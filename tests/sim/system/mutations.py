@@ -47,8 +47,8 @@ def ttl_uses_wall_clock() -> None:
 
 @bug
 def broken_links_count_toward_delivery_limit() -> None:
-    from brokers.embedded.engine.core.session.attachments import Attachments
-    from brokers.embedded.engine.core.session.settlements import ReturnReason
+    from brokers.embedded.engine.core.queue_protocol.attachments import Attachments
+    from brokers.embedded.engine.core.queue_protocol.settlements import ReturnReason
 
     original = Attachments._remove_consumer
 
@@ -60,7 +60,7 @@ def broken_links_count_toward_delivery_limit() -> None:
 
 @bug
 def paused_leader_delivers_without_confirming_leadership() -> None:
-    from brokers.embedded.engine.core.session.leader import LeadershipCheck
+    from brokers.embedded.engine.core.queue_protocol.leader import LeadershipCheck
 
     patch_attributes(LeadershipCheck, {"is_confirmed": True, "needs_entry": False})
 
@@ -137,9 +137,9 @@ def restarted_primary_is_not_held() -> None:
 @bug
 def mqtt_publishes_have_no_unique_key() -> None:
     """Needs ``--workload mqtt``, like the next two."""
-    from brokers.embedded.engine.core.session.link_publishes import LinkPublishes
+    from brokers.embedded.engine.core.queue_protocol.proxy_publishes import ProxyPublishes
 
-    patch_attributes(LinkPublishes, {"add_next_key": lambda publishes, key: None})
+    patch_attributes(ProxyPublishes, {"add_next_key": lambda publishes, key: None})
 
 
 @bug

@@ -48,15 +48,18 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MARK_INTERVAL_MS": (1000, 100),
         "SAMPLE_INTERVAL_BYTES": (16 * KIB, KIB),
     },
-    "core.session.link_publishes": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB)},
-    "core.session.link_settlements": {"MAX_DELAYED_ACKS": (128, 2)},
-    "core.session.compactor": {"MAX_ENTRIES_PER_ITERATION": (64, 1), "MIN_SPACE_AMPLIFICATION": (4, 2)},
-    "core.session.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
-    "core.session.expiry_and_limits": {
+    "core.queue_protocol.proxy_publishes": {"MAX_BATCH_BYTES": (512 * KIB, 8 * KIB)},
+    "core.queue_protocol.proxy_settlements": {"MAX_DELAYED_ACKS": (128, 2)},
+    "core.queue_protocol.compactor": {
+        "MAX_ENTRIES_PER_ITERATION": (64, 1),
+        "MIN_SPACE_AMPLIFICATION": (4, 2),
+    },
+    "core.queue_protocol.settlements": {"MAX_PENDING_ACKS": (256, 1), "MAX_RETURNS_PER_ITERATION": (4096, 3)},
+    "core.queue_protocol.expiry_and_limits": {
         "MAX_DROPS_PER_ITERATION": (16_384, 2),
     },
     "node.queues.forwarder": {"MAX_IN_FLIGHT_BYTES": (8192 * KIB, 16 * KIB)},
-    "core.session.copies": {
+    "core.queue_protocol.copies": {
         "MAX_COPIES_PER_STEP": (1024, 1, 3),
         "MAX_UNCOMMITTED_BYTES": (4096 * KIB, 1, 4 * KIB),
         "MAX_CACHED_RECIPIENTS": (16_384, 0),
@@ -101,11 +104,15 @@ The first value is the usual one. Many are scaled down, so that rare events occu
 """
 SETTINGS_CONSTANTS = {"LogSettings": "LOG_SETTINGS", "Settings": "RAFT_SETTINGS"}
 USUAL_VALUE_SHARE = 0.3
-SEED_NAMES = dict.fromkeys(
-    ("core.session.link_publishes", "core.session.link_settlements"), "core.session.link"
-) | {
+SEED_NAMES = {
+    "core.queue_protocol.proxy_publishes": "core.session.link",
+    "core.queue_protocol.proxy_settlements": "core.session.link",
     "management.log_source": "management.standby.source",
     "management.confirmed_reads": "management.standby.base",
+    **{
+        f"core.queue_protocol.{name}": f"core.session.{name}"
+        for name in ("compactor", "settlements", "expiry_and_limits", "copies")
+    },
     **{
         f"standby.{name}": f"management.standby.{name}"
         for name in ("base_snapshot", "follower", "queues", "source")

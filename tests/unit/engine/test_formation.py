@@ -86,7 +86,7 @@ def test_membership_review() -> None:
     assert review(me, a=member("a"), b=UnresponsivePeer("down")) is None
     assert review(me, a=without_me) == Removed("a")
     assert review(me, a=replace(without_me, next_id=3)) is None, "a lagging member has not seen the join yet"
-    clone = replace(me, nodes=(*me.nodes[:2], replace(me.nodes[2], linked_boot=99)))
+    clone = replace(me, nodes=(*me.nodes[:2], replace(me.nodes[2], connected_boot=99)))
     assert review(clone, a=member("a")) == Duplicate("a", 3)
     foreign = {"a": replace(without_me, cluster_id="y"), "b": member("b", "y")}
     verdicts = [review(me, **foreign), review(member("c"), **foreign), review(me, a=foreign["a"])]
@@ -100,7 +100,7 @@ def test_membership_review() -> None:
 def test_copy_cannot_stop_the_original() -> None:
     original = member("c")
     copy = replace(
-        original, is_serving=False, nodes=(*original.nodes[:2], replace(original.nodes[2], linked_boot=99))
+        original, is_serving=False, nodes=(*original.nodes[:2], replace(original.nodes[2], connected_boot=99))
     )
     answers: dict[str, Answer] = {"10.0.0.1": copy, "10.0.0.2": original}
     assert formation.review_membership(original, {3}, SIZE, answers) is None

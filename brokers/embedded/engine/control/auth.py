@@ -11,7 +11,7 @@ SHA-256(client hello))``. The label names the role and the side ("control client
 replayed for another role or side. The hellos, which identify each side, cannot be altered in transit. Nonces
 are 32 random bytes. The client chooses one of ``roles``.
 
-The two handshake classes do no I/O, so that the control server, the blocking client and the peer links can
+The two handshake classes do no I/O, so that the control server, the blocking client and the peer connections can
 share them. Traffic after the handshake is neither encrypted nor signed here; between machines it runs over
 TLS.
 """
@@ -43,7 +43,7 @@ from brokers.embedded.engine.safe_log import escape_field
 CONTROL: Final = "control"
 """The role of the console, the CLI and tests."""
 PEER: Final = "peer"
-"""The role of a link between two nodes."""
+"""The role of a connection between two nodes."""
 TUNNEL: Final = "amqp"
 """The role of an attached console's AMQP connection."""
 

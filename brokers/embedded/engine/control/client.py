@@ -69,8 +69,8 @@ def client_tls(config: ClusterConfig) -> SSLContext | None:
     """Return the client TLS context, or None for a single-machine cluster. May raise ``ConfigError``."""
     if config.is_attached:
         return machine_keys.pinning_client(config.pinned)
-    links = config.links()
-    return None if links is None else links.client
+    tls = config.tls_contexts()
+    return None if tls is None else tls.client
 
 
 class NodeUnreachable(Exception):
@@ -405,18 +405,18 @@ async def watch(
         backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
 
-async def _open_session(endpoint: Endpoint, secret: bytes, tls: SSLContext | None) -> LineStream:
+async def _open_connection(endpoint: Endpoint, secret: bytes, tls: SSLContext | None) -> LineStream:
     """Connect to a node and authenticate. Raises ``NodeUnreachable``."""
     try:
         addresses = await resolver.resolve(endpoint.host)
     except resolver.ResolutionError as error:
         raise NodeUnreachable(endpoint, str(error), sent=False) from error
     return await resolver.connect_first(
-        addresses, lambda address: _open_session_at(address, endpoint, secret, tls), LineStream.abort
+        addresses, lambda address: _open_connection_at(address, endpoint, secret, tls), LineStream.abort
     )
 
 
-async def _open_session_at(
+async def _open_connection_at(
     address: str, endpoint: Endpoint, secret: bytes, tls: SSLContext | None
 ) -> LineStream:
     try:
@@ -443,7 +443,7 @@ async def send_once(
     endpoint: Endpoint, secret: bytes, tls: SSLContext | None, command: Command[Result]
 ) -> Result:
     """Run ``command`` on one node from an event loop. Raise its ``ControlError``, or ``NodeUnreachable``."""
-    stream = await _open_session(endpoint, secret, tls)
+    stream = await _open_connection(endpoint, secret, tls)
     try:
         async with asyncio.timeout(command.timeout_s):
             await stream.write(build_request(command.method, command.to_params()))
@@ -461,7 +461,7 @@ async def _watch_node(
     endpoint: Endpoint, secret: bytes, tls: SSLContext | None, params: dict[str, Any]
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield one node's changes until it shuts down. Raise ``NodeUnreachable`` if the connection fails."""
-    stream = await _open_session(endpoint, secret, tls)
+    stream = await _open_connection(endpoint, secret, tls)
     try:
         await stream.write(build_request(WATCH, params))
         while True:

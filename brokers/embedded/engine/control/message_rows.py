@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict
 
 
-class Recipient(TypedDict, total=False):
+class Receiver(TypedDict, total=False):
     """The consumer that received a message. If only ``node`` is set, it is an unidentified client of that node."""
 
     node: str
@@ -28,7 +28,7 @@ class TraceStep(TypedDict):
     at: float
     before: bool
     """True if the event happened at an unknown time before ``at``."""
-    by: Recipient | None
+    by: Receiver | None
 
 
 class Message(TypedDict, total=False):
@@ -39,7 +39,7 @@ class Message(TypedDict, total=False):
     """The distance from the head of the queue, for brokers whose positions are not meaningful to users."""
     at: float | None
     state: Literal["ready", "unacked", "dying", "settled"]
-    held_by: Recipient | None
+    held_by: Receiver | None
     """The consumer of an unacked message, which received it at ``delivered_at``."""
     delivered_at: float
     due: float
@@ -72,7 +72,7 @@ class Message(TypedDict, total=False):
     returned: int | None
     """The number of times the message was requeued."""
     settled_at: float | None
-    settled_by: Recipient | None
+    settled_by: Receiver | None
     steps: Sequence[TraceStep]
     steps_left_out: int
     """The number of events omitted from the middle of ``steps``."""

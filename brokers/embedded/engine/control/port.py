@@ -1,4 +1,4 @@
-"""The cluster port, which peer links and control clients share (decision 0093).
+"""The cluster port, which peer connections and control clients share (decision 0093).
 
 The server speaks first, so it sends one challenge for all roles. The client's answer names its role, and the
 connection is then passed to the protocol of that role, which verifies the answer.
@@ -26,9 +26,9 @@ async def listen(
     port: int,
     acceptors: Mapping[str, Acceptor],
     hello: Callable[[], dict[str, Any]],
-    links: machine_keys.TlsContexts | None,
+    tls: machine_keys.TlsContexts | None,
 ) -> asyncio.Server:
-    """Serve the roles in ``acceptors`` on the machine ``host``, over TLS if there are ``links``.
+    """Serve the roles in ``acceptors`` on the machine ``host``, over TLS if ``tls`` is given.
 
     Raise ``OSError`` if the port is in use.
     """
@@ -36,8 +36,10 @@ async def listen(
     def accept(admission: Admission) -> _RoleSelector:
         return _RoleSelector(acceptors, auth.Challenge(tuple(acceptors), hello()), admission)
 
-    tls = None if links is None else lambda: links.server
-    return await ConnectionLimiter.for_cluster_port().listen(accept, cluster_bind_addresses(host), port, tls)
+    get_context = None if tls is None else lambda: tls.server
+    return await ConnectionLimiter.for_cluster_port().listen(
+        accept, cluster_bind_addresses(host), port, get_context
+    )
 
 
 class _RoleSelector(asyncio.Protocol):

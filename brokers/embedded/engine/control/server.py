@@ -71,10 +71,10 @@ class ControlApi(Protocol):
 class ControlServer:
     """Serves a ``ControlApi`` to clients that authenticate with a secret in ``keyring``.
 
-    With ``links``, a client without a certificate may use the ``attachment_key`` of such a secret instead.
+    With ``tls``, a client without a certificate may use the ``attachment_key`` of such a secret instead.
 
     Args:
-        links: With TLS between machines, the certificates that clients must have.
+        tls: With TLS between machines, the certificates that clients must have.
         lookup_secret: Returns the secret of an invitation. An invited client may call only ``join``, and
             one with a reusable credential only its ``INVITATION_METHODS``.
     """
@@ -84,21 +84,21 @@ class ControlServer:
         api: ControlApi,
         keyring: Keyring,
         *,
-        links: machine_keys.TlsContexts | None = None,
+        tls: machine_keys.TlsContexts | None = None,
         lookup_secret: auth.SecretLookup = lambda hello: None,
         keepalive: float = KEEPALIVE_INTERVAL_S,
         send_timeout: float = SEND_TIMEOUT_S,
     ) -> None:
         self._api = api
         self._keyring = keyring
-        self._links = links
+        self._tls = tls
         self._lookup_secret = lookup_secret
         self._throttle = LoginThrottle()
         self._keepalive = keepalive
         self._send_timeout = send_timeout
-        self._sessions: set[asyncio.Task[None]] = set()
+        self._connections: set[asyncio.Task[None]] = set()
         self._credentials: dict[asyncio.Task[None], tuple[bytes, str]] = {}
-        """The secret and the certificate of each authenticated session."""
+        """The secret and the certificate of each authenticated connection."""
         self._calls: set[asyncio.Task[None]] = set()
         """Calls in progress, except watches."""
 
@@ -109,28 +109,28 @@ class ControlServer:
         )
 
     async def close(self) -> None:
-        """Notify the watchers, and close all sessions."""
-        for session in self._sessions:
-            session.cancel()
-        await asyncio.gather(*self._sessions, return_exceptions=True)
+        """Notify the watchers, and close all connections."""
+        for connection in self._connections:
+            connection.cancel()
+        await asyncio.gather(*self._connections, return_exceptions=True)
 
     def calls_in_progress(self) -> list[asyncio.Task[None]]:
         return list(self._calls)
 
-    def revoked_sessions(self) -> list[asyncio.Task[None]]:
-        """Return the sessions whose secret or certificate is no longer accepted."""
+    def revoked_connections(self) -> list[asyncio.Task[None]]:
+        """Return the connections whose secret or certificate is no longer accepted."""
         return [
-            session
-            for session, (secret, certificate) in self._credentials.items()
+            connection
+            for connection, (secret, certificate) in self._credentials.items()
             if not self._is_accepted(secret, certificate)
         ]
 
-    async def close_revoked_sessions(self) -> None:
-        sessions = self.revoked_sessions()
-        for session in sessions:
-            session.cancel()
-        if sessions:
-            await asyncio.wait(sessions)
+    async def close_revoked_connections(self) -> None:
+        connections = self.revoked_connections()
+        for connection in connections:
+            connection.cancel()
+        if connections:
+            await asyncio.wait(connections)
 
     async def _serve(
         self,
@@ -143,7 +143,7 @@ class ControlServer:
         task = asyncio.current_task()
         if task is None:
             raise RuntimeError("ControlServer._serve must run in its own task")
-        self._sessions.add(task)
+        self._connections.add(task)
         stream = LineStream(reader, writer)
         try:
             if writer.is_closing():
@@ -152,28 +152,28 @@ class ControlServer:
             writer.get_extra_info("socket").setsockopt(
                 socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._send_timeout * 1000)
             )
-            await self._session(task, stream, admission, challenge)
+            await self._run_connection(task, stream, admission, challenge)
         except ControlError as error:
             unauthenticated_log.warning("closing the control API connection from %s: %s", stream.peer, error)
         except (EOFError, OSError):
             # The client has disconnected, and its pending calls are canceled.
             pass
         except asyncio.CancelledError:
-            # Only this class cancels a session, and it then awaits the task.
+            # Only this class cancels a connection, and it then awaits the task.
             pass
         finally:
-            self._sessions.discard(task)
+            self._connections.discard(task)
             self._credentials.pop(task, None)
             await stream.close(_CLOSE_TIMEOUT_S)
             admission.release()
 
     def _attachment_keys(self) -> list[bytes]:
-        return [] if self._links is None else [attachment_key(secret) for secret in self._keyring]
+        return [] if self._tls is None else [attachment_key(secret) for secret in self._keyring]
 
     def _is_accepted(self, secret: bytes, certificate: str) -> bool:
         """Return whether the credentials currently belong to a cluster member or an attached console."""
         if secret in self._keyring:
-            return self._links is None or certificate in self._links.trusted
+            return self._tls is None or certificate in self._tls.trusted
         return secret in self._attachment_keys()
 
     async def _authenticate(
@@ -213,8 +213,12 @@ class ControlServer:
             self._throttle.record(JOIN, source, now(), is_correct=False)
             raise
 
-    async def _session(
-        self, session: asyncio.Task[None], stream: LineStream, admission: Admission, challenge: auth.Challenge
+    async def _run_connection(
+        self,
+        connection: asyncio.Task[None],
+        stream: LineStream,
+        admission: Admission,
+        challenge: auth.Challenge,
     ) -> None:
         handshake = await self._authenticate(stream, challenge, admission.source)
         invitation = handshake.client_hello.get("invitation")
@@ -222,7 +226,7 @@ class ControlServer:
 
         def check_trusted() -> None:
             """Raise ``ControlError`` if the client's machine is not, or is no longer, a cluster member."""
-            if not is_attached and self._links is not None and stream.certificate not in self._links.trusted:
+            if not is_attached and self._tls is not None and stream.certificate not in self._tls.trusted:
                 raise auth_failed("the client's machine is not a member of the cluster")
 
         if invitation is None:
@@ -232,7 +236,7 @@ class ControlServer:
                     "the cluster secret was rotated during the handshake, and the client used the old one"
                 )
             admission.authenticated()
-            self._credentials[session] = handshake.secret, stream.certificate
+            self._credentials[connection] = handshake.secret, stream.certificate
         elif invitation == SITE:
             admission.authenticated()  # A flood of connections must not displace the replication.
         slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
@@ -302,7 +306,7 @@ class ControlServer:
         except ControlError as error:
             line = encode({"v": VERSION, "id": request_id, "error": error.as_dict()})
         except OSError:
-            # The client has disconnected. The session's reader notices that too, and ends the session.
+            # The client has disconnected. The connection's reader notices that too, and ends the connection.
             return
         except Exception as error:
             _log.exception("control API call %r failed with an unexpected exception", message.get("method"))

@@ -46,8 +46,8 @@ class KnownNode:
     host: str
     certificate: str
     has_started: bool = False
-    linked_boot: int = 0
-    """The boot ID of this node's process, as the reporting member currently sees it, or 0 if it has no link."""
+    connected_boot: int = 0
+    """The boot ID of this node's process, as the reporting member currently sees it, or 0 if disconnected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +332,9 @@ def review_membership(
 ) -> Removed | Duplicate | Conflict | None:
     """Compare this member's view with the peers' answers, and return the problem that they reveal, if any."""
     others = [answer for answer in answers.values() if isinstance(answer, Member)]
-    own_boots = {node.id: node.linked_boot for node in me.nodes if node.id in local_ids and node.linked_boot}
+    own_boots = {
+        node.id: node.connected_boot for node in me.nodes if node.id in local_ids and node.connected_boot
+    }
     for member in others:
         if member.cluster_id != me.cluster_id:
             continue
@@ -342,8 +344,8 @@ def review_membership(
             # A copy also reports itself as this node. Its word counts only if it is the one that serves.
             if member.host in (me.host, node.host) and (me.is_serving or not member.is_serving):
                 continue
-            if node.id in own_boots and node.linked_boot not in (0, own_boots[node.id]):
-                return Duplicate(member.host, node.linked_boot)
+            if node.id in own_boots and node.connected_boot not in (0, own_boots[node.id]):
+                return Duplicate(member.host, node.connected_boot)
     clusters = _hosts_by_cluster([me, *others])
     if len(clusters) == 1:
         return None

@@ -9,7 +9,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_rows import LinkRow
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.parameters import admit
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 
 if TYPE_CHECKING:
@@ -19,7 +19,9 @@ RECONCILE_INTERVAL_S: Final = 0.1
 
 
 class LinksApi(ManagementApi):
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
+    ) -> None:
         super().__init__(cluster, messaging)
         self._dependencies = cluster, messaging, listener
         self._supervisor: LinkSupervisor | None = None

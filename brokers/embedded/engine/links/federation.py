@@ -52,7 +52,7 @@ from brokers.patterns.regex import compile_stored
 MAX_LINKS_PER_VHOST: Final = 20_000
 """Bounds the product of the numbers of upstreams and federated resources."""
 DEMAND_POLL_DELAYS_S: Final = (0, 0.002, 0.005, 0.01, 0.02, 0.04)
-"""A queue link checks this often for a short time after it has stopped pulling, and later with its status."""
+"""A queue proxy checks this often for a short time after it has stopped pulling, and later with its status."""
 EXCLUSIVE_UPSTREAM_EXPIRY_MS: Final = 3_600_000
 """Without it, every exclusive queue that a policy matches would leave a queue on the upstream."""
 _LOCAL_URIS: Final = (AmqpUri.parse("amqp://"),)
@@ -122,7 +122,7 @@ def _build_spec(
     destination = LinkEnd(_LOCAL_URIS[0].redacted, **{kind: name})
     key = blake2b(ascii((vhost, kind, name, parameter.name, source_name)).encode(), digest_size=8).hexdigest()
     row = LinkRow(vhost, kind, parameter.name, "stopped", source, destination, key)
-    link_type = FederatedExchangeLink if group is None else FederatedQueueLink
+    link_type = FederatedExchangeLink if group is None else FederatedQueueProxy
     return LinkSpec(
         key, link_type, parameter, upstream, row, uris, _LOCAL_URIS, upstream.reconnect_delay, group
     )
@@ -242,7 +242,7 @@ class FederatedExchangeLink(_FederationLink):
         await self.call_source(m.QueueDelete(queue, if_unused=if_unused, if_empty=is_edited))
 
 
-class FederatedQueueLink(_FederationLink):
+class FederatedQueueProxy(_FederationLink):
     """Takes messages while the queue's own consumers wait for them. It runs on the node of the queue's leader."""
 
     async def prepare_source(self, source: Client) -> str:

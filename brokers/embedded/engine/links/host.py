@@ -26,10 +26,10 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.parameters import Parameter, default_vhost
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.links.client import CHUNK_BYTES, CLIENT_BYTES, Client, LinkError
 from brokers.embedded.engine.management.base import Component
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.listeners.broker import CAPABILITIES
 from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
@@ -47,7 +47,9 @@ HEARTBEAT_S: Final = 5
 
 
 class LinkHost(Component):
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
+    ) -> None:
         super().__init__(cluster, messaging)
         self._listener = listener
         self._dial_lock = asyncio.Lock()

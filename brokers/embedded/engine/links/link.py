@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.links.frames import MESSAGE_CHANNEL, Message
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.parameters import Parameter
-from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT
+from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.links.client import Client, LinkError, describe_error
 from brokers.embedded.engine.links.host import LinkHost
 from brokers.embedded.engine.node.pacing import Lane, current_lane

@@ -34,8 +34,8 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.changes.parameters import MAX_PARAMETERS
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, Parameter
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue_protocol.stream import CURSOR_ARGUMENT, OFFSET_ARGUMENT
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
-from brokers.embedded.engine.core.session.stream import CURSOR_ARGUMENT, OFFSET_ARGUMENT
 from brokers.embedded.engine.links.client import Client, PermanentLinkError
 from brokers.embedded.engine.links.host import LinkHost
 from brokers.embedded.engine.links.link import Link, LinkSpec

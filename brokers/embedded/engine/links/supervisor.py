@@ -24,7 +24,7 @@ from brokers.embedded.engine.links.federation import find_federation_links
 from brokers.embedded.engine.links.host import CONNECT_TIMEOUT_MS, LinkHost
 from brokers.embedded.engine.links.link import STOP_TIMEOUT_S, Link, LinkSpec
 from brokers.embedded.engine.links.shovel import find_shovels
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -34,7 +34,7 @@ MAX_INACTIVE_S: Final = 2.0
 """A node without a lease disconnects its links after this time, so that their sources requeue the deliveries."""
 MAX_CHANGES_PER_PASS: Final = 64
 """Changes from earlier passes do not count, because a stop can wait long for a remote broker."""
-MAX_IDLE_LINKS: Final = 200
+MAX_IDLE_PROXIES: Final = 200
 """In a cluster with more links, that of a federated queue runs only while the queue has consumers."""
 
 LinkKey = tuple[str, str]
@@ -44,7 +44,9 @@ _log = logging.getLogger(__name__)
 
 
 class LinkSupervisor(LinkHost):
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
+    ) -> None:
         super().__init__(cluster, messaging, listener)
         self._links: dict[LinkKey, Link] = {}
         self._stopped: dict[LinkKey, Link] = {}
@@ -128,7 +130,7 @@ class LinkSupervisor(LinkHost):
     def _leads_active_queue(self, spec: LinkSpec) -> bool:
         leader = self.find_leader(spec.group)
         return leader is not None and (
-            len(self._specs) <= MAX_IDLE_LINKS or bool(leader.dispatcher.consumers)
+            len(self._specs) <= MAX_IDLE_PROXIES or bool(leader.dispatcher.consumers)
         )
 
     async def _apply(self, key: LinkKey, change: Coroutine[Any, Any, None]) -> None:
@@ -169,7 +171,7 @@ class LinkSupervisor(LinkHost):
         """Return the status of a link that no node has reported."""
         if spec.parameter.is_paused:
             return replace(spec.row, state="paused")
-        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_LINKS
+        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_PROXIES
         if is_on_demand and not self.find_holder(spec.row.vhost, spec.key):
             return replace(spec.row, state="paused", error="the link connects when its queue has a consumer")
         return replace(spec.row, state="starting") if self.is_active() else spec.row

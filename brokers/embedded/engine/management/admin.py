@@ -30,7 +30,7 @@ from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.definitions import permission_rows, topic_permission_rows
 from brokers.embedded.engine.management.parameters import admit, find_author
 from brokers.embedded.engine.node.cluster.rpc import Api, check_exists
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 
 class DefinitionsApi(Api, ABC):
@@ -254,7 +254,10 @@ class AdminApi(ManagementApi, DefinitionsApi):
     """
 
     def __init__(
-        self, cluster: ClusterLayer, messaging: MessagingLayer, connections: Callable[[str], Counter[str]]
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        connections: Callable[[str], Counter[str]],
     ) -> None:
         super().__init__(cluster, messaging)
         self._connections = connections

@@ -25,7 +25,7 @@ from brokers.embedded.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_K
 from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
 from brokers.embedded.engine.node.cluster.peers import JSON
 from brokers.embedded.engine.node.cluster.rpc import queue_of
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
 from brokers.embedded.engine.node.pacing import Lane, Pacer, current_lane
 from brokers.embedded.engine.node.queues.scrub import Scrub, digest
@@ -43,8 +43,8 @@ class NodeApi(ManagementApi):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         machines: Machines,
         draining: Draining,
         view: ClusterRows,

@@ -20,7 +20,7 @@ from brokers.embedded.engine.control.protocol import conflict, no_quorum, valida
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 _NO_WRITER: Final = ""
 
@@ -28,7 +28,7 @@ _NO_WRITER: Final = ""
 class ArchiveLeaseApi(ManagementApi):
     """The control methods for the archive's settings and for the lease of its writer."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._reports: dict[str, tuple[float, ArchiverReport]] = {}
         self._term = 0

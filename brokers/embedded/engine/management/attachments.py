@@ -15,7 +15,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ATTACH_INTERVAL_S, bad_params, conflict
 from brokers.embedded.engine.credentials import attachment_key
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.local_node import Credentials
@@ -31,15 +31,17 @@ _log = logging.getLogger(__name__)
 class AttachmentsApi(ManagementApi):
     """Serves the member list, credentials and audit reports to consoles that run on machines without nodes."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, credentials: Credentials) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, credentials: Credentials
+    ) -> None:
         super().__init__(cluster, messaging)
         self._credentials = credentials
         self._calls_by_console: dict[str, tuple[float, float]] = {}
         """The loop times of the last two ``attach`` calls of each running console."""
 
     async def do_attach(self, command: api.Attach) -> api.Attachment:
-        config, links = self._local.config, self._credentials.links
-        if links is None:
+        config, tls = self._local.config, self._credentials.tls
+        if tls is None:
             raise conflict("this cluster listens on loopback only; start it with MQ_HOST or MQ_PEERS")
         if console := command.console:
             self._record_call(console)
@@ -49,7 +51,7 @@ class AttachmentsApi(ManagementApi):
             "name": config.name,
             "next_id": config.next_free_id,
             "nodes": [asdict(node) for node in config.nodes],
-            "certificates": sorted(links.trusted),
+            "certificates": sorted(tls.trusted),
             "key": attachment_key(self._credentials.secrets.current).hex(),
             "password": self._credentials.console_passwords.current.decode(),
         }

@@ -19,13 +19,13 @@ from brokers.embedded.engine.core.messages.blocks import BlockReader
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.entries import RESTORE_ORIGIN_FLAG
 from brokers.embedded.engine.core.queue.restore import build_restored_batch
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.definitions import export, export_complete
 from brokers.embedded.engine.management.definitions_import import import_definitions
 from brokers.embedded.engine.management.traffic_control import add_pauses
 from brokers.embedded.engine.node.cluster.rpc import queue_of
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ POLL_INTERVAL_S = 0.002
 class BackupApi(ManagementApi):
     """Exports and imports definitions and messages."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, view: ClusterRows) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, view: ClusterRows) -> None:
         super().__init__(cluster, messaging)
         self._view = view
 

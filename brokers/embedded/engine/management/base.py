@@ -23,8 +23,8 @@ from brokers.embedded.engine.node.cluster.rpc import Api, Handler, queue_of
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.topology import QueueInfo
-    from brokers.embedded.engine.core.session.leader import QueueLeader
-    from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+    from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 NEW_LEADER_TIMEOUT_S: Final = 3.0
@@ -36,9 +36,9 @@ waiting_since: ContextVar[float] = ContextVar("waiting_since")
 
 
 class Component:
-    """Base class that stores the commonly used parts of ``ClusterLayer`` and ``MessagingLayer`` as attributes."""
+    """Base class that stores the commonly used components of a node as attributes."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._clock = cluster.clock
@@ -109,12 +109,12 @@ class ManagementApi(Component, Api):
                     await handler(command, LeaderQueue(info, replica, replica.leader))
                 )
             leader = self._queues.leader_of(info.group)
-            if leader in self._peers.links:
+            if leader in self._peers.connections:
                 try:
                     # Unparsed, because the caller and the leader may know fields that this node does not.
                     return await self._calls.forward(leader, command.method, params)
                 except ControlError:
-                    if leader in self._peers.links or not api.is_retryable(command.method):
+                    if leader in self._peers.connections or not api.is_retryable(command.method):
                         raise
                     deadline = deadline or self._scheduler.now() + NEW_LEADER_TIMEOUT_S
             if self._scheduler.now() >= deadline:

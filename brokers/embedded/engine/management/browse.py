@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.dead_letter_causes import cause_details, cause_of
 from brokers.embedded.engine.control.message_codec import message_to_json, parse_search, wire_headers_of
-from brokers.embedded.engine.control.message_rows import Message, Recipient
+from brokers.embedded.engine.control.message_rows import Message, Receiver
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import needs_decoding
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
+from brokers.embedded.engine.core.queue_protocol.recorder import encode_consumer_identity
 from brokers.embedded.engine.core.routing.delayed import get_delay_ms
-from brokers.embedded.engine.core.session.recorder import encode_consumer_identity
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.history import LogPrefilter, StoredMessage
 from brokers.embedded.engine.management.message_traces import describe_consumer
@@ -197,15 +197,15 @@ class BrowseApi(ManagementApi):
         for age_s, position, consumer in sorted(chain(*answers.values()), key=itemgetter(0), reverse=True):
             unacked[position].update({"held_by": consumer, "delivered_at": now - age_s})
 
-    async def do_deliveries_here(self, command: api.DeliveriesHere) -> list[tuple[float, int, Recipient]]:
-        link = self._queues.links.get(command.group)
-        if link is None:
+    async def do_deliveries_here(self, command: api.DeliveriesHere) -> list[tuple[float, int, Receiver]]:
+        proxy = self._queues.proxies.get(command.group)
+        if proxy is None:
             return []
         deliveries, positions, pacer = [], set(command.positions[:MAX_PAGE_SIZE]), Pacer()
-        for linked in list(link.consumers.by_number.values()):
-            for position in linked.delivered_at.keys() & positions:
-                age_s = link.measurements.clock() - linked.delivered_at[position]
-                identity = encode_consumer_identity(linked.consumer)
+        for proxied in list(proxy.consumers.by_number.values()):
+            for position in proxied.delivered_at.keys() & positions:
+                age_s = proxy.measurements.clock() - proxied.delivered_at[position]
+                identity = encode_consumer_identity(proxied.consumer)
                 deliveries.append((age_s, position, describe_consumer(self._local.me.name, identity)))
             await pacer.pace()
         return deliveries

@@ -26,7 +26,7 @@ from brokers.embedded.engine.management.clients import (
     consumers_of,
     group_of,
 )
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ class ClientDetailsApi(ManagementApi):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         ack_timeouts: AckTimeouts,
         client_rows: ClientRows,
     ) -> None:

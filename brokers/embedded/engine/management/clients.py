@@ -23,9 +23,9 @@ from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import ClientConnection
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.queue.consumers import ConsumerKey
-from brokers.embedded.engine.core.session.link_consumers import consumer_number
+from brokers.embedded.engine.core.queue_protocol.proxy_consumers import consumer_number
 from brokers.embedded.engine.management.base import Component, ManagementApi
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.counters import Rates
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class ConnectionRates:
 class ClientRows(Component):
     """Builds the connection, channel and consumer rows of this node."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._traffic = self._broker.traffic
         self._meters: WeakKeyDictionary[AmqpSocket, ConnectionRates] = WeakKeyDictionary()
@@ -217,10 +217,10 @@ class ClientRows(Component):
         )
 
     def _processing_time(self, consumer: Consumer) -> rows.Percentiles | None:
-        link = self._queues.links.get(group_of(consumer))
-        if link is None or (linked := link.consumers.by_number.get(consumer_number(consumer))) is None:
+        proxy = self._queues.proxies.get(group_of(consumer))
+        if proxy is None or (proxied := proxy.consumers.by_number.get(consumer_number(consumer))) is None:
             return None
-        summary = linked.processing_times.summarize(link.measurements.clock())
+        summary = proxied.processing_times.summarize(proxy.measurements.clock())
         return None if summary is None else rows.parse_row(rows.Percentiles, summary)
 
 
@@ -332,7 +332,9 @@ MAX_PAGE_OFFSET = 1_000_000
 class ClientsApi(ManagementApi):
     """Client listings. The called node collects rows from all nodes and merges them into one page."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, client_rows: ClientRows) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, client_rows: ClientRows
+    ) -> None:
         super().__init__(cluster, messaging)
         self._rows = client_rows
 
@@ -439,7 +441,7 @@ class ClientsApi(ManagementApi):
         boot, _, _ = connection_id.partition("-")
         nodes = self._state.nodes.values()
         owner = next((node.id for node in nodes if f"{node.boot:016x}" == boot), None)
-        if owner is None or (owner != self._local.me.id and owner not in self._peers.links):
+        if owner is None or (owner != self._local.me.id and owner not in self._peers.connections):
             raise _connection_not_found(connection_id)
         return owner
 

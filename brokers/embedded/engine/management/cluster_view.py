@@ -26,7 +26,7 @@ from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.node_stats import Statistics
 from brokers.embedded.engine.management.peer_reports import Reports
 from brokers.embedded.engine.management.queue_stats import Measurement, QueueRows, leaderless_row
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.engine.node.shares import SharesReport
 
@@ -83,7 +83,11 @@ class ClusterRows(Component):
     """The latest statistics of all nodes and queues, each with the version at which it last changed."""
 
     def __init__(
-        self, cluster: ClusterLayer, messaging: MessagingLayer, statistics: Statistics, queue_rows: QueueRows
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        statistics: Statistics,
+        queue_rows: QueueRows,
     ) -> None:
         super().__init__(cluster, messaging)
         self._statistics = statistics

@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.management.base import Component, ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import Method
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 _TAG_PREFIX: Final = "host:"
 _NODE_TAG_PREFIX: Final = "node:"
@@ -54,7 +54,7 @@ class ConsoleHostApi(ManagementApi):
 class ConsoleTokens(Component):
     """Rejects the calls of a replaced console by their fencing token, on the called node and again on a leader."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._running: dict[asyncio.Timeout, str] = {}
         """The token of each call in progress, by the timeout that interrupts it."""

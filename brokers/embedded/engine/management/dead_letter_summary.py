@@ -20,12 +20,12 @@ from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLe
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
-from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.browse import BrowseSelection, scan
 from brokers.embedded.engine.management.history import StoredMessage
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class DeadLetterSummaryApi(ManagementApi):
     Results are cached, because an open console page requests them repeatedly.
     """
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._cause_counters: OrderedDict[int, CauseCounter] = OrderedDict()
         self._heads: dict[int, tuple[int, bool]] = {}

@@ -16,14 +16,14 @@ from brokers.embedded.engine.management.redrive import (
     check_leader,
     collect_batch,
 )
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.delays import DelayReleaser, Delays
 
 
 class DelayedApi(ManagementApi):
     """Control API methods for the messages that wait in delayed exchanges."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, delays: Delays) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, delays: Delays) -> None:
         super().__init__(cluster, messaging)
         self._delays = delays
 

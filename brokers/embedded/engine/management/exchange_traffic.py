@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.routing.traffic import SAMPLE_INTERVAL_S, Clos
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.clients import connection_name
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class ClusterTraffic:
 class TrafficApi(ManagementApi):
     """Control API methods that report the message rates of exchanges, and the publishers on all nodes."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._connection_ids: Mapping[Any, str] = self._broker.connections
         self._traffic = self._broker.traffic

@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP,
 from brokers.embedded.engine.core.raft.types import ChangeRefused, Membership
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import parse_report_time
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.storage.errors import DamagedRecord
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ _log = logging.getLogger(__name__)
 class ForcedRecoveryApi(ManagementApi):
     """Control API methods that inspect the surviving replicas and force them to resume."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, replica_store: ReplicaStore) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, replica_store: ReplicaStore
+    ) -> None:
         super().__init__(cluster, messaging)
         self._replica_store = replica_store
 
@@ -73,7 +75,7 @@ class ForcedRecoveryApi(ManagementApi):
         return {
             "boot": str(self._local.boot),
             "current": any(info.boot == self._local.boot for info in self._state.nodes.values()),
-            "linked": list(self._peers.links),
+            "connected": list(self._peers.connections),
             "nodes": {info.name: info.id for info in state.nodes.values()},
             "queues": [(info.group, info.vhost, info.name) for info in state.queues() if info.replicas],
             "survivors": survivors,

@@ -25,15 +25,15 @@ from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import EntryLost, EntryMessages, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import stream
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
-from brokers.embedded.engine.core.session import stream
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.message_traces import (
     MessageOutcomes,
     MessageTraces,
     TraceReader,
 )
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.storage.search import find_matching_ranges
@@ -237,7 +237,7 @@ MAX_CHUNK_MESSAGES = 128 * INITIAL_CHUNK_MESSAGES
 class HistoryApi(ManagementApi):
     """Message history methods. They run on the leader, which knows the consumer of each unacked message."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._traces = TraceReader()
 

@@ -30,7 +30,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP, Unreadable
 from brokers.embedded.engine.management.confirmed_reads import ConfirmedReadsApi, in_turns
 from brokers.embedded.engine.management.definitions import export
 from brokers.embedded.engine.node.cluster.rpc import find_queue
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 if TYPE_CHECKING:
@@ -65,7 +65,9 @@ class Reader:
 class LogSource(ConfirmedReadsApi):
     """The control API methods that read a node's replicas."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, snapshots: Snapshots) -> None:
+    def __init__(
+        self, cluster: ClusterComponents, messaging: MessagingComponents, snapshots: Snapshots
+    ) -> None:
         super().__init__(cluster, messaging)
         self._snapshots = snapshots
 

@@ -20,11 +20,11 @@ from brokers.embedded.engine.core.queue.journal import (
     Journal,
     JournalRecord,
     MessageEvent,
-    Recipient,
+    Receiver,
     decode_journal,
 )
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.session.recorder import RESOLUTION_MS, decode_identity
+from brokers.embedded.engine.core.queue_protocol.recorder import RESOLUTION_MS, decode_identity
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
@@ -49,7 +49,7 @@ class TraceStep(NamedTuple):
 
     event: MessageEvent
     at: int
-    by: Recipient | None
+    by: Receiver | None
     before: bool = False
 
 
@@ -88,7 +88,7 @@ class MessageTraces:
 
 def _step(journal: Journal, record: JournalRecord) -> TraceStep:
     at = journal.event_time(record)
-    by = journal.recipients[record.recipient] if record.recipient < len(journal.recipients) else None
+    by = journal.receivers[record.receiver] if record.receiver < len(journal.receivers) else None
     return TraceStep(record.event, at, by, record.is_time_unknown)
 
 
@@ -190,7 +190,7 @@ class TraceReader:
         return journal
 
 
-def recipients(steps: Iterable[TraceStep]) -> list[Recipient]:
+def receivers(steps: Iterable[TraceStep]) -> list[Receiver]:
     """Return the distinct consumers that received a message, in order."""
     return list(
         dict.fromkeys(step.by for step in steps if step.by is not None and step.event in _ACQUIRE_EVENTS)
@@ -215,7 +215,7 @@ class TraceEnd:
     outcome: str
     reason: str | None = None
     at: int | None = None
-    by: Recipient | None = None
+    by: Receiver | None = None
 
 
 def trace_end(steps: list[TraceStep]) -> TraceEnd:
@@ -253,7 +253,7 @@ class MessageOutcomes:
         self._names = name
         self._dispatcher = None if replica.leader is None else replica.leader.dispatcher
 
-    def _holder(self, position: int) -> Recipient | None:
+    def _holder(self, position: int) -> Receiver | None:
         return None if self._dispatcher is None else self._dispatcher.find_holder(position)
 
     def describe(self, position: int, published: int, steps: list[TraceStep]) -> Message:
@@ -279,7 +279,7 @@ class MessageOutcomes:
                 "outcome": end.outcome,
                 "reason": end.reason,
                 "settled_at": None if end.at is None else end.at / 1000,
-                "settled_by": self.describe_recipient(end.by),
+                "settled_by": self.describe_receiver(end.by),
             }
             return row
         present: Literal["dying", "unacked", "ready"] = (
@@ -289,7 +289,7 @@ class MessageOutcomes:
             "state": present,
             "outcome": present,
             "holder": None if holder is None else self._name(holder[0]),
-            "held_by": self.describe_recipient(holder),
+            "held_by": self.describe_receiver(holder),
             "returned": returned or 0,
             "redelivered": returned is not None or position < state.redelivered_below,
         }
@@ -305,19 +305,19 @@ class MessageOutcomes:
 
     def was_delivered_to(self, position: int, steps: list[TraceStep], pattern: str) -> bool:
         """Return whether a consumer whose identity contains ``pattern`` (lowercase) received the message."""
-        consumers = recipients(steps)
+        consumers = receivers(steps)
         holder = self._holder(position)
         if holder is not None:
             consumers.append(holder)
-        return any(pattern in text for recipient in consumers for text in self._searchable_fields(recipient))
+        return any(pattern in text for receiver in consumers for text in self._searchable_fields(receiver))
 
-    def _searchable_fields(self, recipient: Recipient) -> list[str]:
-        identity = decode_identity(recipient[1])
-        texts = [self._name(recipient[0])] if identity is None else [self._name(recipient[0]), *identity[:4]]
+    def _searchable_fields(self, receiver: Receiver) -> list[str]:
+        identity = decode_identity(receiver[1])
+        texts = [self._name(receiver[0])] if identity is None else [self._name(receiver[0]), *identity[:4]]
         return [text.lower() for text in texts]
 
-    def describe_recipient(self, recipient: Recipient | None) -> message_rows.Recipient | None:
-        return None if recipient is None else describe_consumer(self._name(recipient[0]), recipient[1])
+    def describe_receiver(self, receiver: Receiver | None) -> message_rows.Receiver | None:
+        return None if receiver is None else describe_consumer(self._name(receiver[0]), receiver[1])
 
     def _name(self, node: int) -> str:
         return self._names.get(node, f"node{node}")
@@ -327,11 +327,11 @@ class MessageOutcomes:
             "event": EVENT_NAMES[step.event],
             "at": step.at / 1000,
             "before": step.before,
-            "by": self.describe_recipient(step.by),
+            "by": self.describe_receiver(step.by),
         }
 
 
-def describe_consumer(node: str, encoded_identity: bytes) -> message_rows.Recipient:
+def describe_consumer(node: str, encoded_identity: bytes) -> message_rows.Receiver:
     identity = decode_identity(encoded_identity)
     if identity is None:
         return {"node": node}

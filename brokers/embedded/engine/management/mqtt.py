@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Version
 from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, Recipients, encode_recipient
-from brokers.embedded.engine.core.session.copies import HeaderTemplate, build_recipient
+from brokers.embedded.engine.core.queue_protocol.copies import HeaderTemplate, build_recipient
 from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.redrive import check_leader
@@ -37,7 +37,7 @@ MAX_COPIED_BYTES = 256 << 10
 MAX_COPIED_MESSAGES = 128
 MAX_SCANNED_TOPICS = 8192
 """A page of retained messages for a subscriber ends at any of these limits."""
-MAX_LINK_BACKLOG_BYTES: Final = 8 << 20
+MAX_PROXY_BACKLOG_BYTES: Final = 8 << 20
 """It also ends if this node has this much uncommitted for the session's queue, as when many clients subscribe."""
 AWAIT_RETAINED_TIMEOUT_S = 2.0
 """An alarm can hold messages back for a long time, and must not keep clients from subscribing."""
@@ -52,9 +52,9 @@ RetainedMessage = tuple[int, bytes, bytes, bytes | memoryview]
 class MqttApi(ManagementApi):
     async def do_await_retained(self, command: api.AwaitRetained) -> bool:
         info = self._vhost(command.vhost).queues.get(topics.RETAINED_QUEUE)
-        if info is None or (link := self._queues.links.get(info.group)) is None:
+        if info is None or (proxy := self._queues.proxies.get(info.group)) is None:
             return True
-        publishes, deadline = link.publishes, self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
+        publishes, deadline = proxy.publishes, self._scheduler.now() + AWAIT_RETAINED_TIMEOUT_S
         end = publishes.committed_batches + len(publishes.unconfirmed) + bool(publishes.ends)
         while publishes.committed_batches < end and self._scheduler.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S / 4)
@@ -217,7 +217,7 @@ class MqttApi(ManagementApi):
             self._state, api.QueueCommand(vhost=command.vhost, name=command.subscriptions[0].queue)
         )
         publisher = ConfirmedPublisher(self._queues)
-        link, size, scanned_count = self._queues.link(target).publishes, 0, 0
+        proxy, size, scanned_count = self._queues.proxy(target).publishes, 0, 0
         finished, after = 0, bytes.fromhex(command.after)
         cursors: list[tuple[int, bytes]] = []  # Before each copy, and at the end.
         for subscription in command.subscriptions:
@@ -225,7 +225,7 @@ class MqttApi(ManagementApi):
             async for key, message in self._scan_retained(
                 queue, index, subscription.topic_filter, after, pacer
             ):
-                is_congested = message is not None and link.backlog_bytes > MAX_LINK_BACKLOG_BYTES
+                is_congested = message is not None and proxy.backlog_bytes > MAX_PROXY_BACKLOG_BYTES
                 is_full = size >= MAX_COPIED_BYTES or len(cursors) >= MAX_COPIED_MESSAGES
                 if is_full or scanned_count >= MAX_SCANNED_TOPICS or is_congested:
                     break
@@ -283,14 +283,14 @@ class MqttApi(ManagementApi):
             ]
             if not subscriptions or (target := vhost.queues.get(subscriptions[0].queue)) is None:
                 continue
-            if self._queues.link(target).publishes.backlog_bytes > MAX_LINK_BACKLOG_BYTES:
+            if self._queues.proxy(target).publishes.backlog_bytes > MAX_PROXY_BACKLOG_BYTES:
                 postponed.add(number)
                 continue
             recipient = build_recipient(subscriptions, messages.IS_RETAINED_COPY | messages.IS_CORRECTION)
             if doubt.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
                 continue  # The session already has it, and must get it exactly once.
             publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
-        # The link keeps the copies that take longer, so repeating them would multiply them.
+        # The proxy keeps the copies that take longer, so repeating them would multiply them.
         with suppress(TimeoutError):
             await asyncio.wait_for(publisher.drain(), AWAIT_RETAINED_TIMEOUT_S)
         return [command.sessions[number] for number in sorted(postponed | publisher.rejected)]

@@ -19,7 +19,7 @@ from brokers.embedded.engine.control.protocol import (
 from brokers.embedded.engine.log_files import read_node_log
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import BROADCAST_TIMEOUT_S
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 RETURN_CHECK_INTERVAL_S: Final = 5.0
 
@@ -27,7 +27,7 @@ RETURN_CHECK_INTERVAL_S: Final = 5.0
 class NodeLogsApi(ManagementApi):
     """Serves the logs of this machine's nodes, and the copies that other machines send when a node exits."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._copies: dict[int, NodeLog] = {}
         # Parsing holds the GIL, so concurrent reads would slow the event loop down.
@@ -38,7 +38,7 @@ class NodeLogsApi(ManagementApi):
         if node in self._local.config.local_nodes:
             return await self.do_local_node_log(api.ReadLocalNodeLog.from_row(command))
         neighbors = [other for other in self._local.config.nodes if other.host == node.host]
-        reader = next((other for other in (node, *neighbors) if other.id in self._peers.links), None)
+        reader = next((other for other in (node, *neighbors) if other.id in self._peers.connections), None)
         if reader is not None:
             return await self._calls.call_node(
                 reader.id, api.ReadLocalNodeLog.from_row(command), BROADCAST_TIMEOUT_S
@@ -76,7 +76,7 @@ class NodeLogsApi(ManagementApi):
         """Drop the copy of a node's log once that node is back, so that it is not shown for a later outage."""
         if self._copies.get(node) is not copy:
             return
-        if node in self._peers.links or node not in self._state.nodes:
+        if node in self._peers.connections or node not in self._state.nodes:
             del self._copies[node]
         else:
             self._schedule_return_check(node, copy)

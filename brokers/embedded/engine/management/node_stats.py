@@ -25,7 +25,7 @@ from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.node.alarms import resident_bytes
 from brokers.embedded.engine.node.cluster.admissions import replaced_nodes
 from brokers.embedded.engine.node.cluster.draining import Draining
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.engine.node.queues.replicas import TransientReplica
 from brokers.hardware import machine_boot_id
@@ -44,7 +44,7 @@ FILE_COUNT_INTERVAL_S = 10.0
 class UsageMeter(Component):
     """Measures the resource usage of this process, and keeps the samples needed for CPU usage."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._files = 0
         self._files_counted_at = -FILE_COUNT_INTERVAL_S
@@ -108,7 +108,7 @@ class UsageMeter(Component):
             uncommitted=self._queues.publish_backlog.size,
             peers={
                 other.name: round(now - self._directory.last_contact(other.id), 2)
-                if other.id in self._peers.links
+                if other.id in self._peers.connections
                 else None
                 for other in self._metadata.state.nodes.values()
                 if other.id != self._local.me.id
@@ -121,8 +121,8 @@ class Statistics(Component):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         isolation: Isolation,
         disks: SlowDiskDetector,
         draining: Draining,
@@ -197,9 +197,9 @@ class Statistics(Component):
             catching_up=self._is_catching_up(),
             isolated=self._isolation.is_isolated,
             relayed={
-                self._directory.node_name(peer): self._directory.node_name(link.via)
-                for peer, link in self._peers.links.items()
-                if link.via
+                self._directory.node_name(peer): self._directory.node_name(connection.via)
+                for peer, connection in self._peers.connections.items()
+                if connection.via
             },
             channels=len(channels),
             consumers=sum(len(channel.consumers) for channel in channels),
@@ -262,7 +262,7 @@ class Statistics(Component):
                 if group == METADATA_GROUP
                 or (group in state.by_group and me.id in state.by_group[group].replicas)
             ]
-            filling = sum(leader in self._peers.links for leader in leaders)
+            filling = sum(leader in self._peers.connections for leader in leaders)
             self._catch_up.observe(self._scheduler.now(), filling=filling, leaderless=len(leaders) - filling)
         return not self._catch_up.is_done
 

@@ -19,7 +19,7 @@ from brokers.embedded.engine.node.cluster.balancer import Balancer
 from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.machines import Machines
@@ -36,8 +36,8 @@ class NodesApi(ManagementApi):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         machines: Machines,
         draining: Draining,
         balancer: Balancer,
@@ -67,7 +67,7 @@ class NodesApi(ManagementApi):
         node = self._find_node(command.node)
         if node.id == self._local.me.id:
             return self._view.usage.report()
-        if node.id not in self._peers.links:
+        if node.id not in self._peers.connections:
             raise unavailable(f"{node.name} is unreachable")
         return await self._calls.call_node(node.id, command)
 

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.clients import FIRST_SAMPLE_INTERVAL_S, MIN_SAMPLE_INTERVAL_S
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.counters import Rates
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -53,7 +53,11 @@ class OverviewApi(ManagementApi):
     """Control API methods for the cluster overview: nodes, listeners and traffic, computed only on request."""
 
     def __init__(
-        self, cluster: ClusterLayer, messaging: MessagingLayer, listener: AmqpListener, view: ClusterRows
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        listener: AmqpListener,
+        view: ClusterRows,
     ) -> None:
         super().__init__(cluster, messaging)
         self._listener = listener

@@ -9,12 +9,12 @@ import msgspec
 
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.management.queue_stats import QueueRows
-from brokers.embedded.engine.node.cluster.peers import JSON, PeerLink, Peers
+from brokers.embedded.engine.node.cluster.peers import JSON, PeerConnection, Peers
 
 SYNC_BATCH_SIZE = 250
 """Number of queue rows per report in the initial sync with a newly connected peer."""
 POLL_INTERVAL_S = 0.01
-"""Interval between checks of whether the link is ready for the next batch."""
+"""Interval between checks of whether the connection is ready for the next batch."""
 
 
 class Reports:
@@ -23,8 +23,8 @@ class Reports:
     def __init__(self, peers: Peers, rows: QueueRows) -> None:
         self._peers = peers
         self._rows = rows
-        self._synced_links: dict[int, PeerLink] = {}
-        """The links on which the peer has been sent all queue rows and every change since."""
+        self._synced_connections: dict[int, PeerConnection] = {}
+        """The connections on which the peer has been sent all queue rows and every change since."""
         self._sync_tasks: set[asyncio.Task[None]] = set()
 
     def send(self, node_report: Row, changed: list[Row]) -> None:
@@ -34,38 +34,44 @@ class Reports:
         """
         peers = self._peers
         report = _encode_report(node_report, changed)
-        links = {peer: link for peer, link in peers.links.items() if not peers.is_backlogged(peer, JSON)}
-        for peer, link in links.items():
+        connections = {
+            peer: connection
+            for peer, connection in peers.connections.items()
+            if not peers.is_backlogged(peer, JSON)
+        }
+        for peer, connection in connections.items():
             peers.send(peer, JSON, [report], JSON)
-            if self._synced_links.get(peer) is not link:
-                task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, link, node_report))
+            if self._synced_connections.get(peer) is not connection:
+                task = asyncio.get_running_loop().create_task(
+                    self._send_all_rows(peer, connection, node_report)
+                )
                 self._sync_tasks.add(task)
                 task.add_done_callback(self._sync_tasks.discard)
-        self._synced_links = links
+        self._synced_connections = connections
         peers.flush()
 
     def send_measurements(self, me: int) -> None:
         """Pass the latencies that the node ``me`` has measured for its clients on to the queues' leaders."""
         peers = self._peers
         by_leader = self._rows.take_measurements(
-            lambda peer: peer in peers.links and not peers.is_backlogged(peer, JSON)
+            lambda peer: peer in peers.connections and not peers.is_backlogged(peer, JSON)
         )
         self._rows.add_measurements(by_leader.pop(me, ()))
         for peer, measurements in by_leader.items():
             peers.send(peer, JSON, [msgspec.json.encode({"measurements": measurements})], JSON)
 
-    async def _send_all_rows(self, peer: int, link: PeerLink, node_report: Row) -> None:
+    async def _send_all_rows(self, peer: int, connection: PeerConnection, node_report: Row) -> None:
         """Send the statistics of all locally led queues to a peer, in batches that do not block the loop."""
         groups = list(self._rows.all())
         for at in range(0, len(groups), SYNC_BATCH_SIZE):
-            if self._peers.links.get(peer) is not link:
+            if self._peers.connections.get(peer) is not connection:
                 return
             current = self._rows.all()
             rows = [current[group] for group in groups[at : at + SYNC_BATCH_SIZE] if group in current]
             self._peers.send(peer, JSON, [_encode_report(node_report, rows)], JSON)
             self._peers.flush()
             await asyncio.sleep(0)
-            while link.outbox.waiting[JSON] and not link.closed:  # noqa: ASYNC110  # no event to await
+            while connection.outbox.waiting[JSON] and not connection.closed:  # noqa: ASYNC110  # no event to await
                 await asyncio.sleep(POLL_INTERVAL_S)
 
 

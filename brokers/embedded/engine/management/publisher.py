@@ -58,14 +58,14 @@ class ConfirmedPublisher:
         missing = (
             queue for queue in targets if self.copies is None or not self.copies.has(queue.group, position)
         )
-        links = [self._queues.link(queue) for queue in missing]
-        self._forwarder.forward(position, links, route, header, body, is_copy=is_copy)
+        proxies = [self._queues.proxy(queue) for queue in missing]
+        self._forwarder.forward(position, proxies, route, header, body, is_copy=is_copy)
 
     def select_receiving(
         self, targets: tuple[QueueInfo, ...], route: bytes, header: bytes
     ) -> tuple[QueueInfo, ...]:
         """Omit the MQTT session queues that would store no copy of a message. Raise ``WorkLimitExceeded``."""
-        copiers = ((queue, self._queues.link(queue).publishes.copier) for queue in targets)
+        copiers = ((queue, self._queues.proxy(queue).publishes.copier) for queue in targets)
         return tuple(
             queue for queue, copier in copiers if copier is None or copier.has_recipient(route, header)
         )

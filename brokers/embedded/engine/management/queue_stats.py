@@ -35,8 +35,8 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue.arguments import STREAM
 from brokers.embedded.engine.core.queue.retention import downsample
 from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
-from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.gate_stats import gate_row
 from brokers.embedded.engine.management.queue_histograms import (
@@ -45,7 +45,7 @@ from brokers.embedded.engine.management.queue_histograms import (
     QueueHistograms,
     add_to_totals,
 )
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.counters import QueueCounts, Rates, RecentLosses, queue_counts
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
@@ -168,7 +168,7 @@ class _QueueStats:
 class QueueRows(Component):
     """Builds and caches the statistics of the queues that this node leads."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._stats: dict[int, _QueueStats] = {}
         self._refresh_at: dict[int, float] = {}
@@ -198,8 +198,10 @@ class QueueRows(Component):
         by_leader: dict[int, list[Measurement]] = defaultdict(list)
         for group, measure in list(islice(pending, MAX_MEASUREMENTS_PER_PASS)):
             histogram = pending.pop((group, measure))
-            link, me = self._queues.links.get(group), self._local.me.id
-            leader = me if link is None else link.leader  # A deleted queue still counts in the node's totals.
+            proxy, me = self._queues.proxies.get(group), self._local.me.id
+            leader = (
+                me if proxy is None else proxy.leader
+            )  # A deleted queue still counts in the node's totals.
             if leader is not None and (leader == me or can_send_to(leader)):
                 by_leader[leader].append((group, measure, list(histogram.items())))
             else:

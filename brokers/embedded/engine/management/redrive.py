@@ -42,10 +42,10 @@ from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.journal import MessageEvent
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.router import dead_letter_targets
 from brokers.embedded.engine.core.routing.router import route as find_queues
-from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.browse import (
     MAX_SCANNED_MESSAGES,
@@ -56,7 +56,7 @@ from brokers.embedded.engine.management.browse import (
 from brokers.embedded.engine.management.history import StoredMessage, position_at
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.node.cluster.rpc import check_exists
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class RedriveBatch:
 class RedriveApi(ManagementApi):
     """Redrive methods. They run on the leader, because only the leader can reserve messages."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._batches: dict[int, RedriveBatch] = {}
         """The latest batch of each queue that this node leads."""

@@ -52,7 +52,7 @@ from brokers.embedded.engine.management.history import (
 )
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher, check_exists
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
@@ -133,8 +133,8 @@ class ReplayJob(Component):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         job_id: str,
         source: QueueInfo,
         replica: QueueReplica,
@@ -349,7 +349,7 @@ CANCEL_TIMEOUT_S = 4.0
 class ReplayApi(ManagementApi):
     """Replay methods. A job starts on the queue's leader, and stays on that node if the leader changes."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._new_job = partial(ReplayJob, cluster, messaging)
         self._jobs: dict[str, ReplayJob] = {}
@@ -423,7 +423,7 @@ class ReplayApi(ManagementApi):
                 await job.cancel(CANCEL_TIMEOUT_S)
             return job.report()
         peer = next(
-            (peer for peer in self._peers.links if self._directory.node_name(peer) == node_name), None
+            (peer for peer in self._peers.connections if self._directory.node_name(peer) == node_name), None
         )
         if peer is None:
             raise unavailable(f"{node_name} is unreachable from {self._local.me.name}")

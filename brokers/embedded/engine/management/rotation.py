@@ -4,7 +4,7 @@ Every node completes a step before any node begins the next:
 
 1. begin (for certificates also trust): accept the new value in addition to the old ones.
 2. activate: use the new value.
-3. reconnect: replace the peer links, each before the old one is closed.
+3. reconnect: replace the peer connections, each before the old one is closed.
 4. retire: reject the old values, and close the connections that authenticated with them.
 
 So all nodes accept each other wherever the sequence stops. A new rotation adds to the accepted values and takes
@@ -30,7 +30,7 @@ from brokers.embedded.engine.credentials import Credential, Rotation, fingerprin
 from brokers.embedded.engine.files import locked, remove_durably, write_atomically
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import parse_report_time
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.control.server import ControlServer
@@ -53,8 +53,8 @@ class RotationApi(ManagementApi):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         credentials: Credentials,
         machines: Machines,
         control: ControlServer,
@@ -78,11 +78,11 @@ class RotationApi(ManagementApi):
         else:
             certificates = (
                 []
-                if self._credentials.links is None
-                else [known.encode() for known in self._credentials.links.trusted]
+                if self._credentials.tls is None
+                else [known.encode() for known in self._credentials.tls.trusted]
             )
             values = list(self._credentials.secrets) if credential is Credential.SECRET else certificates
-            revoked = len(self._peers.revoked_links()) + len(self._control.revoked_sessions())
+            revoked = len(self._peers.revoked_connections()) + len(self._control.revoked_connections())
         return {"accepted": sorted(set(map(fingerprint, values))), "revoked_connections": revoked}
 
     async def do_rotation_begin(self, command: api.RotationBegin) -> dict[str, str]:
@@ -140,8 +140,8 @@ class RotationApi(ManagementApi):
                 write_atomically(self._folder / credential, f"{new}\n".encode(), mode=0o600)
 
         await self._change(activate)
-        if credential is Credential.CERTIFICATES and self._credentials.links is not None:
-            self._local.me = replace(self._local.me, certificate=self._credentials.links.own_certificate)
+        if credential is Credential.CERTIFICATES and self._credentials.tls is not None:
+            self._local.me = replace(self._local.me, certificate=self._credentials.tls.own_certificate)
             addresses = self._local.me.addresses_with_zone(self._state.nodes[self._local.me.id].zone)
             await self._committer.commit(commands.add_node(self._local.me.name, addresses, self._local.me.id))
         else:
@@ -186,9 +186,9 @@ class RotationApi(ManagementApi):
         if credential is not Credential.CONSOLE_PASSWORD:
             # The holder of an old credential could have created one, and would receive the new secret with it.
             self._machines.revoke_invitations()
-        for link in self._peers.revoked_links():
-            link.close()
-        await self._control.close_revoked_sessions()
+        for connection in self._peers.revoked_connections():
+            connection.close()
+        await self._control.close_revoked_connections()
         for connection in self._broker.logins.revoked_connections():
             connection.close_soon("the console's password was rotated")
         _log.info("Credential rotation: the old %s can no longer be used", credential)
@@ -227,13 +227,13 @@ class RotationApi(ManagementApi):
                 change(ClusterConfig.load(self._local.config.home))
                 config = ClusterConfig.load(self._local.config.home)
                 secrets, passwords = config.secrets(), config.console_passwords()
-                links, rotating = config.links(), config.rotating_certificates()
+                tls, rotating = config.tls_contexts(), config.rotating_certificates()
 
             def apply() -> None:
                 self._credentials.secrets.update(secrets)
                 self._credentials.console_passwords.update(passwords)
-                if self._credentials.links is not None and links is not None:
-                    self._credentials.links.update(links)
+                if self._credentials.tls is not None and tls is not None:
+                    self._credentials.tls.update(tls)
                     self._peers.trust(rotating)
 
             return apply

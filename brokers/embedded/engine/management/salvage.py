@@ -24,11 +24,11 @@ from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entr
 from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import queue_of
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.repairs import MAX_REPORTED_RECORDS, Repairs, describe_lost_record
 
 CALL_TIMEOUT_S = 3600.0
-"""Time for a node to read or copy a whole queue. A node that hangs loses its link much earlier."""
+"""Time for a node to read or copy a whole queue. A node that hangs loses its connection much earlier."""
 INDEX_GAP = 1 << 24
 """The number of indexes between the old log's end and the new log's start.
 
@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 class SalvageApi(ManagementApi):
     """Control API methods that rebuild a damaged queue from its intact messages (a *salvage*)."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, repairs: Repairs) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, repairs: Repairs) -> None:
         super().__init__(cluster, messaging)
         self._repairs = repairs
         self._tasks: dict[int, asyncio.Task[SalvageResult]] = {}

@@ -18,10 +18,10 @@ from brokers.embedded.engine.control.tail_rows import LEASE_S, build_batch, merg
 from brokers.embedded.engine.core.messages.sampling import Sampler, TimeAllowance
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import check_exists
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.core.session.link import QueueLink
+    from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 
 MAX_TAILS: Final = 16
 CPU_SHARE: Final = 0.1
@@ -36,13 +36,13 @@ class _Tail:
     sampler: Sampler
     allowance: TimeAllowance
     expiry: asyncio.TimerHandle | None = None
-    link: QueueLink | None = None
+    proxy: QueueProxy | None = None
 
 
 class TailsApi(ManagementApi):
     """Starts, reads and ends live tails."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         super().__init__(cluster, messaging)
         self._tails: dict[str, _Tail] = {}
 
@@ -91,10 +91,10 @@ class TailsApi(ManagementApi):
         if tail.expiry is not None:
             tail.expiry.cancel()
         tail.expiry = loop.call_later(LEASE_S, self._stop, tail_id)
-        # A queue that was deleted and declared again has a new link.
-        if kind == "queue" and (link := self._queues.link(vhost.queues[name])) is not tail.link:
-            tail.link = link
-            link.publishes.samplers.append(tail.sampler)
+        # A queue that was deleted and declared again has a new proxy.
+        if kind == "queue" and (proxy := self._queues.proxy(vhost.queues[name])) is not tail.proxy:
+            tail.proxy = proxy
+            proxy.publishes.samplers.append(tail.sampler)
         return tail
 
     def _stop(self, tail_id: str) -> None:
@@ -103,8 +103,8 @@ class TailsApi(ManagementApi):
             return
         if tail.expiry is not None:
             tail.expiry.cancel()
-        if tail.link is not None:
-            tail.link.publishes.samplers.remove(tail.sampler)
+        if tail.proxy is not None:
+            tail.proxy.publishes.samplers.remove(tail.sampler)
         if tail.kind == "exchange":
             self._queues.exchange_taps.remove(tail.vhost, tail.sampler)
             self._broker.router.invalidate_routes()

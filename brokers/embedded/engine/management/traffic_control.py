@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.queue.arguments import RATE_EXPECTATION, STREA
 from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, export_pause
 from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.management.cluster_view import ClusterRows
@@ -33,7 +33,7 @@ COMMIT_TIMEOUT_S: Final = 10.0
 class TrafficControlApi(ManagementApi):
     """Changes a queue's dispatch gate at its leader. Each method returns the queue once the change is committed."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, view: ClusterRows) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, view: ClusterRows) -> None:
         super().__init__(cluster, messaging)
         self._view = view
 

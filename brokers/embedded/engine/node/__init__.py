@@ -1,4 +1,4 @@
-"""The components of a node: scheduler, AMQP listeners, peer links and queue replicas.
+"""The components of a node: scheduler, AMQP listeners, peer connections and queue replicas.
 
-``brokers.embedded.engine`` defines the terms used here, such as group, position, link, turn and tick.
+The glossary in ``docs/architecture.md`` defines the terms used here.
 """

@@ -21,7 +21,7 @@ from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.limits import PublishFlowControl
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.shares import Shares
 
@@ -67,7 +67,7 @@ class Alarms:
     """Monitors memory, disk space, uncommitted publishes and event loop delay."""
 
     def __init__(
-        self, cluster: ClusterLayer, queues: Queues, flow: PublishFlowControl, shares: Shares
+        self, cluster: ClusterComponents, queues: Queues, flow: PublishFlowControl, shares: Shares
     ) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
@@ -128,7 +128,9 @@ class Alarms:
         load.blocked = DISK in self._cluster_alarms
         throttled = dict.fromkeys(self._find_throttled(), "")
         self._flow.hold_vhosts(throttled | self.congested_vhosts | self._shares.blocked_vhosts)
-        is_throttling = load.allowance <= 0 or any(peers.is_backlogged(node, REPLY) for node in peers.links)
+        is_throttling = load.allowance <= 0 or any(
+            peers.is_backlogged(node, REPLY) for node in peers.connections
+        )
         if self.blocked or is_throttling or not self._lease.is_valid():
             self._flow.hold(self.blocked)
         else:

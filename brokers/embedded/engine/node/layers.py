@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterLayer:
+class ClusterComponents:
     """The node as a member of the cluster: its identity, time, log, metadata and peers."""
 
     local: LocalNode
@@ -40,7 +40,7 @@ class ClusterLayer:
 
 
 @dataclass(frozen=True, slots=True)
-class MessagingLayer:
+class MessagingComponents:
     """The components that serve the messages and the topology changes of clients and operators."""
 
     listener_config: ListenerConfig

@@ -38,8 +38,8 @@ class Credentials:
     """The secrets and certificates that this node accepts. A rotation updates them in place."""
 
     def __init__(self, config: ClusterConfig) -> None:
-        self.links = config.links()
-        """The TLS certificates for links between machines, or None if the cluster is on one machine."""
+        self.tls = config.tls_contexts()
+        """The TLS certificates for connections between machines, or None if the cluster is on one machine."""
         self.secrets = config.secrets()
         self.console_passwords = config.console_passwords()
         self.join_secret = JoinSecret()

@@ -36,7 +36,7 @@ from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.safe_log import RateLimit
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.amqp import ListenerConfig
     from brokers.embedded.engine.node.queues.manager import Queues
 
@@ -85,7 +85,7 @@ class _QueueOwners:
 class Shares:
     """Maintains a node's accounts of memory, disk space and sockets, and restricts the owners that exceed them."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, config: ListenerConfig) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues, config: ListenerConfig) -> None:
         self._metadata, self._peers, self._directory = cluster.metadata, cluster.peers, cluster.directory
         self._me, self._log = cluster.local.me.id, cluster.replication.log
         self._queues = queues
@@ -110,7 +110,7 @@ class Shares:
         self._unowned_samples: deque[int] = deque(maxlen=3)
         self._report = SharesReport()
         self._peer_reports: dict[int, tuple[object, SharesReport]] = {}
-        """Each peer's latest report, which is valid for as long as the peer link on which it arrived."""
+        """Each peer's latest report, which is valid for as long as the peer connection on which it arrived."""
         queues.on_growth = self.update
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.update)
 
@@ -275,7 +275,7 @@ class Shares:
         )
         previous, self._report = self._report, report
         if report != previous or (is_forced and report != SharesReport()):
-            for peer in self._peers.links:
+            for peer in self._peers.connections:
                 self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
         if report != previous or is_forced:
             self._apply()
@@ -366,15 +366,15 @@ class Shares:
         return groups
 
     def on_peer_report(self, node: int, report: SharesReport) -> None:
-        self._peer_reports[node] = self._peers.links.get(node), report
+        self._peer_reports[node] = self._peers.connections.get(node), report
         self._apply()
 
     def _apply(self) -> None:
         """Restrict this node's publishers as the reports of all connected nodes require."""
         reports = {
             node: report
-            for node, (link, report) in self._peer_reports.items()
-            if self._peers.links.get(node) is link
+            for node, (connection, report) in self._peer_reports.items()
+            if self._peers.connections.get(node) is connection
         } | {self._me: self._report}
         restrictions = {
             group: self._describe(group, node, resource)

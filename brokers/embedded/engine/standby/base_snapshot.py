@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.queue.restore import build_restored_batch
 from brokers.embedded.engine.core.queue.standby_entries import COPYING, Cursor, Replicated
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.management.log_source import HOLD_DURATION_S
-from brokers.embedded.engine.standby.link import SiteLink
+from brokers.embedded.engine.standby.client import SiteClient
 from brokers.embedded.engine.standby.queues import PAYLOADS_PER_TURN, Append, StandbyQueues
 
 MAX_CHUNK_BYTES: Final = 2 << 20
@@ -39,7 +39,7 @@ class BaseSnapshotCopy:
         self,
         source: SourceQueue,
         position: api.StandbyPosition,
-        link: Callable[[], SiteLink],
+        client: Callable[[], SiteClient],
         queues: StandbyQueues,
         blocked: Callable[[], str],
     ) -> None:
@@ -47,7 +47,7 @@ class BaseSnapshotCopy:
         self.position = position
         self.copied_messages = self.total_messages = 0
         self.has_settlements = False
-        self._link = link
+        self._client = client
         self._queues = queues
         self._blocked = blocked
         self._progress_at = 0.0
@@ -56,7 +56,7 @@ class BaseSnapshotCopy:
         """Copy the queue. Raise ControlError or ``ValueError`` if that has to start again."""
         source, loop = self.source, asyncio.get_running_loop()
         kind: api.StoreKind = "delayed" if source.type == DELAY_QUEUE else "queue"
-        opened = await self._link().send(api.SiteOpen(vhost=source.vhost, name=source.name, kind=kind))
+        opened = await self._client().send(api.SiteOpen(vhost=source.vhost, name=source.name, kind=kind))
         if QueueIdentity.decode(opened["identity"]).group != source.group:
             raise not_found("the queue was deleted and declared again")
         state, base = await asyncio.to_thread(_decode_state, source.group, opened["data"])
@@ -83,7 +83,7 @@ class BaseSnapshotCopy:
             if alarm := self._blocked():
                 raise too_busy(f"the standby cannot store messages: {alarm}")
             read = api.BackupRead(opened["identity"], list(chain.from_iterable(runs)), skip, MAX_CHUNK_BYTES)
-            chunk = await self._link().send(api.SiteRead(opened["node"], read))
+            chunk = await self._client().send(api.SiteRead(opened["node"], read))
             if chunk["gone"]:
                 raise not_found("the primary no longer retains the messages of the base snapshot")
             at, skip, self._progress_at = chunk["at"], chunk["skip"], asyncio.get_running_loop().time()

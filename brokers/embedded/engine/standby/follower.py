@@ -40,12 +40,12 @@ from brokers.embedded.engine.core.queue.standby_entries import (
 )
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.confirmed_reads import in_turns
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 from brokers.embedded.engine.standby.base_snapshot import BaseSnapshotCopy
+from brokers.embedded.engine.standby.client import SiteClient
 from brokers.embedded.engine.standby.definitions import StandbyDefinitions, retire
-from brokers.embedded.engine.standby.link import SiteLink
 from brokers.embedded.engine.standby.queues import Append, StandbyQueues
 
 ROUND_INTERVAL_S: Final = 0.1
@@ -105,13 +105,13 @@ class Follower(SiteComponent):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
-        link: Callable[[], SiteLink],
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        client: Callable[[], SiteClient],
         queues: StandbyQueues,
     ) -> None:
         super().__init__(cluster, messaging)
-        self._link = link
+        self._client = client
         self._standby_queues = queues
         self._definitions = StandbyDefinitions(cluster, messaging)
         self.progress = ReplicationProgress()
@@ -182,14 +182,14 @@ class Follower(SiteComponent):
         self._collect_copies()
         read_before = {group: self._positions[group] for group in self._deferring & self._positions.keys()}
         checkpoints = self._definitions.checkpoints
-        started_at, system_time = monotonic_s(), self._clock.system_time(self._peers.links)
+        started_at, system_time = monotonic_s(), self._clock.system_time(self._peers.connections)
         poll = await self._poll(site)
         await self._adopt_clock(site, poll["report"].time - system_time, monotonic_s() - started_at)
         await self._time_switchover(site, poll["report"])
         metadata = next((node for node in poll["nodes"] if node["definitions_version"]), None)
         if metadata is not None and metadata["definitions_version"] != self._definitions.version:
             self._needs_definitions = True
-            definitions = await self._link().send(api.SiteDefinitions())
+            definitions = await self._client().send(api.SiteDefinitions())
             await self._mark_history(site)
             await self._definitions.load(definitions)
             self._cuts.note_changed_queues(self._round)
@@ -235,12 +235,12 @@ class Follower(SiteComponent):
     async def _mark_history(self, site: Site) -> None:
         """Check that the primary still has its marked history, and mark everything that was read since."""
         known = self._site.history_mark
-        mark = await self._link().send(api.SiteMarkHistory(known, is_rollback_recorded=False))
+        mark = await self._client().send(api.SiteMarkHistory(known, is_rollback_recorded=False))
         if mark < known:
             _log.warning("the primary was rolled back; the standby retains the messages that it has lost")
             self._cuts.require_later_poll(self._round)
             await self._record(site, {"is_primary_rolled_back": True})
-            mark = await self._link().send(api.SiteMarkHistory(known, is_rollback_recorded=True))
+            mark = await self._client().send(api.SiteMarkHistory(known, is_rollback_recorded=True))
         await self._record(site, {"history_mark": mark})
         self._marked_at, self._has_unmarked_entries = self._scheduler.now(), False
 
@@ -264,7 +264,7 @@ class Follower(SiteComponent):
         self._round += 1
         self._is_acknowledged = False
         self._unsent = set()
-        poll = await self._link().send(api.SitePoll(site.epoch, request))
+        poll = await self._client().send(api.SitePoll(site.epoch, request))
         if poll["report"].format > NEWEST_FORMAT:
             raise conflict("the primary runs a newer version of mqconsole; upgrade this site")
         known = self._led_groups
@@ -524,7 +524,7 @@ class Follower(SiteComponent):
         if len(self._copies) < MAX_CONCURRENT_COPIES and not self._alarms.blocked:
             source, position = self._definitions.queues[group], self._positions[group]
             copy = BaseSnapshotCopy(
-                source, position, self._link, self._standby_queues, lambda: self._alarms.blocked
+                source, position, self._client, self._standby_queues, lambda: self._alarms.blocked
             )
             self._copies[group] = copy, asyncio.create_task(self._transfer(copy))
             self._unsent.add(group)
@@ -551,7 +551,7 @@ class Follower(SiteComponent):
         if self._site.synced_at:
             return False
         self._collect_copies()
-        await self._definitions.load(await self._link().send(api.SiteDefinitions()))
+        await self._definitions.load(await self._client().send(api.SiteDefinitions()))
         self._needs_definitions = True
         await self._prepare_targets()
         missing = [group for group in self._definitions.queues if self._cursor(group) is None]

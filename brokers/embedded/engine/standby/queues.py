@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE
 from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.embedded.engine.core.queue.term_history import TermHistory
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.management.confirmed_reads import in_turns
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.standby.base import SiteComponent

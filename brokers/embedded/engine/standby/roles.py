@@ -39,17 +39,17 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.hosts import host_and_port
 from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.local_node import Credentials
 from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
+from brokers.embedded.engine.standby.client import SiteClient, parse_address
 from brokers.embedded.engine.standby.follower import (
     CLOCK_TOLERANCE_MS,
     Follower,
     add_site_state,
 )
-from brokers.embedded.engine.standby.link import SiteLink, parse_address
 from brokers.embedded.engine.standby.queues import StandbyQueues
 from brokers.embedded.engine.standby.source import SourceApi
 
@@ -72,8 +72,8 @@ _log = logging.getLogger(__name__)
 class SiteApi(SiteComponent):
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         credentials: Credentials,
         source: SourceApi,
         queues: StandbyQueues,
@@ -82,9 +82,11 @@ class SiteApi(SiteComponent):
         self._credentials = credentials
         self._source = source
         self._standby_queues = queues
-        self._new_follower: Callable[[], Follower] = lambda: Follower(cluster, messaging, self._link, queues)
+        self._new_follower: Callable[[], Follower] = lambda: Follower(
+            cluster, messaging, self._client, queues
+        )
         self._follower: Follower | None = None
-        self._site_link: SiteLink | None = None
+        self._site_client: SiteClient | None = None
         self._contact: tuple[SiteReport, float] | None = None
         """The other site's last report, and its time (``monotonic_s``)."""
         self._contact_problem = ""
@@ -93,13 +95,13 @@ class SiteApi(SiteComponent):
 
     def lookup_secret(self, hello: dict[str, Any]) -> bytes | None:
         """Return the secret with which the other site must authenticate. See ``auth.SecretLookup``."""
-        site, links, credential = self._site, self._credentials.links, hello.get("invitation")
+        site, tls, credential = self._site, self._credentials.tls, hello.get("invitation")
         if credential not in (SITE, SITE_INVITATION, SITE_REHEARSAL):
             return None
         if not self._local.has_joined:  # Its metadata may have an old key, or none.
             raise no_quorum(f"{self._local.me.name} is starting")
-        if links is not None:
-            check_presented_certificate(hello, links.own_certificate)
+        if tls is not None:
+            check_presented_certificate(hello, tls.own_certificate)
         for proof in site.revocations:
             if proof.partition(":")[0] == hello.get("key_id"):
                 raise auth_failed(f"this site was detached or replaced (proof {proof})")
@@ -113,24 +115,24 @@ class SiteApi(SiteComponent):
             raise auth_failed("this invitation was already used or has expired; create a new one")
         return (site.key if credential == SITE else site.invitation_key).encode()
 
-    def _link(self) -> SiteLink:
+    def _client(self) -> SiteClient:
         site = self._site
         settings = site.other_addresses, SITE_REHEARSAL if site.is_rehearsal else SITE, site.key
-        if self._site_link is None or self._site_link.settings != settings:
-            if self._site_link is not None:
-                self._site_link.close()
-            self._site_link = SiteLink(*settings, has_tls=self._credentials.links is not None)
-        return self._site_link
+        if self._site_client is None or self._site_client.settings != settings:
+            if self._site_client is not None:
+                self._site_client.close()
+            self._site_client = SiteClient(*settings, has_tls=self._credentials.tls is not None)
+        return self._site_client
 
     async def _exchange(self) -> SiteReport:
         """Exchange reports with the other site, and return its report. Raises ControlError."""
-        site, link = self._site, self._link()
+        site, client = self._site, self._client()
         if not site.key or site.is_rehearsal:
             raise conflict("this cluster has no other site; run 'mqconsole standby invite' to add a standby")
         try:
-            report = await link.send(api.SiteExchange(await self._report()))
+            report = await client.send(api.SiteExchange(await self._report()))
         except ControlError as error:
-            epoch, link.revoked_in_epoch = link.revoked_in_epoch, None
+            epoch, client.revoked_in_epoch = client.revoked_in_epoch, None
             if epoch is None:
                 raise
             await self._update(site.key, lambda current: site_pair.react_to_revocation(current, epoch))
@@ -258,7 +260,7 @@ class SiteApi(SiteComponent):
             queues = self._queues
             leaders = (replica.leader for replica in queues.replicas.values())
             return (
-                any(link.settling for link in queues.links.values())
+                any(proxy.settling for proxy in queues.proxies.values())
                 or any(backlog.forwarded_bytes for backlog in queues.publish_backlog.vhosts.values())
                 or any(leader is not None and leader.has_uncommitted_changes for leader in leaders)
             )
@@ -278,7 +280,7 @@ class SiteApi(SiteComponent):
     async def do_standby_status(self, command: api.StandbyStatus) -> SiteStatus:
         leader = self._replication.multi.leader_of(METADATA_GROUP)
         status = await self.do_site_status_here(api.SiteStatusHere())
-        if self._site.key and leader in self._peers.links and leader is not None:
+        if self._site.key and leader in self._peers.connections and leader is not None:
             try:
                 leaders_status = await self._calls.call_node(leader, api.SiteStatusHere(), CONNECTED_WITHIN_S)
             except ControlError as error:
@@ -399,13 +401,13 @@ class SiteApi(SiteComponent):
             _check_addresses(joined_addresses.split(",")),
             _check_addresses(command.addresses),
         )
-        key, has_tls = secrets.token_urlsafe(32), self._credentials.links is not None
+        key, has_tls = secrets.token_urlsafe(32), self._credentials.tls is not None
         own_report = replace(await self._report(), addresses=self._addresses(own_addresses))
-        link = SiteLink(addresses, SITE_INVITATION, invitation_key, has_tls=has_tls)
+        client = SiteClient(addresses, SITE_INVITATION, invitation_key, has_tls=has_tls)
         try:
-            report = await link.send(api.SitePair(own_report, key, command.max_lag_s, has_tls))
+            report = await client.send(api.SitePair(own_report, key, command.max_lag_s, has_tls))
         finally:
-            link.close()
+            client.close()
         is_rehearsal = report.role != "primary"
         if is_rehearsal and is_fenced:
             raise conflict("this invitation is for a rehearsal; create one on the primary")
@@ -416,7 +418,7 @@ class SiteApi(SiteComponent):
             "other_addresses": addresses,
         }
         if is_rehearsal:  # A rehearsal does not poll, and its messages must have their age too.
-            changes["clock_offset_ms"] = report.time - self._clock.system_time(self._peers.links)
+            changes["clock_offset_ms"] = report.time - self._clock.system_time(self._peers.connections)
         await self._committer.commit(commands.change_site(site.version, changes, if_empty=not is_fenced))
 
     async def do_site_pair(self, command: api.SitePair) -> SiteReport:
@@ -426,7 +428,7 @@ class SiteApi(SiteComponent):
         if site.role == "primary":
             if not site.invitation_key:
                 raise auth_failed("this invitation has just been used; create a new one")
-            if command.has_tls != (self._credentials.links is not None):
+            if command.has_tls != (self._credentials.tls is not None):
                 raise conflict(
                     "only one of the sites listens on the network; set MQ_HOST on both, and restart them"
                 )
@@ -474,7 +476,7 @@ class SiteApi(SiteComponent):
         if self._site.epoch != command.epoch or self._site.role in ("draining", "demoted"):
             return
         if self._site.role == "standby" and command.invitation is None:
-            await self._link().send(api.StandbySwitchover(command.epoch))
+            await self._client().send(api.StandbySwitchover(command.epoch))
             return
         other = await self._exchange()  # Afterward, this site has to reach the other one.
         site = await self._current_site(*SOURCE_ROLES, action="switch over")
@@ -529,7 +531,7 @@ class SiteApi(SiteComponent):
         await self._current_site("fenced", action="list the stranded messages")
         if (other := await self._exchange()).role != "primary":
             raise conflict(f"cannot rejoin: the other site is {other.role}, not the primary")
-        theirs = {item[1:4]: item.term_history for item in await self._link().send(api.SiteTermHistories())}
+        theirs = {item[1:4]: item.term_history for item in await self._client().send(api.SiteTermHistories())}
         firsts = {
             item.group: item.term_history.shared_end(theirs[item[1:4]]) if item[1:4] in theirs else 0
             for item in await self._standby_queues.do_site_term_histories(api.SiteTermHistories())

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import LeaderQueue
 from brokers.embedded.engine.management.confirmed_reads import in_turns
 from brokers.embedded.engine.management.log_source import LogSource, Reader
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 
@@ -28,7 +28,7 @@ NODE_TIMEOUT_S: Final = 8.0
 class SourceApi(SiteComponent):
     """The primary's side of the replication. The node that the standby calls asks all others."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer, logs: LogSource) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents, logs: LogSource) -> None:
         super().__init__(cluster, messaging)
         self._logs = logs
         self._reader: Reader | None = None

@@ -294,7 +294,7 @@ class Catalog:
             else:
                 self._on_control_record_written(segment, table, item)
         self._tail_synced += entry_count
-        self.evict()
+        self.trim_entry_cache()
 
     def _on_control_record_written(self, segment: Segment, table: SegmentTable, item: ControlRecord) -> None:
         frame, owner = item.frame, item.owner
@@ -326,10 +326,10 @@ class Catalog:
     def resize_caches(self, fraction: float) -> None:
         """Limit the entry cache and the open segments to ``fraction`` of their configured size."""
         self._cache_limit = int(self._settings.cache_bytes * fraction)
-        self.evict()
+        self.trim_entry_cache()
         self.open_segments.resize(max(MIN_OPEN_SEGMENTS, int(self._settings.open_segments * fraction)))
 
-    def evict(self) -> None:
+    def trim_entry_cache(self) -> None:
         """Evict the oldest synced entries while the remaining entries still fill the cache.
 
         An entry larger than the cache is therefore still cached when it is applied. Unsynced entries are

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from operator import add
 
-from brokers.embedded.engine.core.messages.searchable_body import MAX_DECLARATION_BYTES, decoding_hints
+from brokers.embedded.engine.core.messages.searchable_body import MAX_DECLARATION_BYTES, find_encoding_markers
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.catalog import Catalog
 
@@ -75,7 +75,7 @@ def find_matching_ranges(
     for start in range(starts[0], ends[-1], CHUNK_BYTES):
         raw = read(min(CHUNK_BYTES + overlap, ends[-1] - start), start)
         data = raw.lower()
-        for term in (*terms, *decoding_hints(raw)):
+        for term in (*terms, *find_encoding_markers(raw)):
             match_offset = data.find(term)
             while match_offset >= 0:
                 position = bisect_right(starts, start + match_offset) - 1

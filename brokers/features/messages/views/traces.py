@@ -10,7 +10,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, pgettext_lazy
 
-from brokers.adapters.interfaces.retained import OUTCOMES, UNREPORTED_OUTCOME, Message, Recipient
+from brokers.adapters.interfaces.retained import OUTCOMES, UNREPORTED_OUTCOME, Message, Receiver
 
 Label = str | Promise
 
@@ -103,21 +103,21 @@ def outcome_choices() -> list[tuple[str, Label]]:
     return [(outcome, OUTCOME_STYLES[outcome].label) for outcome in OUTCOMES]
 
 
-def describe_consumer(recipient: Recipient | None) -> dict[str, str] | None:
+def describe_consumer(receiver: Receiver | None) -> dict[str, str] | None:
     """Return a consumer's most descriptive ``name``, and its other details as ``details``."""
-    if recipient is None:
+    if receiver is None:
         return None
-    if not any(recipient.get(part) for part in ("tag", "connection", "peer")):
-        return {"name": _("a client of %(node)s") % {"node": recipient["node"]}, "details": ""}
-    tag = _("basic.get") if recipient.get("get") else recipient["tag"]
-    name = recipient["connection"] or tag
+    if not any(receiver.get(part) for part in ("tag", "connection", "peer")):
+        return {"name": _("a client of %(node)s") % {"node": receiver["node"]}, "details": ""}
+    tag = _("basic.get") if receiver.get("get") else receiver["tag"]
+    name = receiver["connection"] or tag
     details = [
-        recipient["user"],
-        recipient["peer"].partition(" -> ")[0],
-        recipient["node"],
-        tag if recipient["connection"] else "",
+        receiver["user"],
+        receiver["peer"].partition(" -> ")[0],
+        receiver["node"],
+        tag if receiver["connection"] else "",
     ]
-    if recipient["auto_ack"]:
+    if receiver["auto_ack"]:
         details.append(_("auto-ack"))
     return {"name": name, "details": " · ".join(part for part in details if part)}
 
@@ -126,13 +126,13 @@ def outcome_summary(row: Message) -> dict[str, Any]:
     """Return the template context for a message's outcome: its style, reason, time, consumer and delivery count."""
     outcome = row["outcome"]
     reason = row["reason"]
-    recipients = [step["by"] for step in row["steps"] if step["by"] is not None]
+    receivers = [step["by"] for step in row["steps"] if step["by"] is not None]
     return {
         "style": OUTCOME_STYLES.get(outcome, OUTCOME_STYLES["unknown"]),
         "reason": OUTCOME_STYLES[reason].label if reason and reason in OUTCOME_STYLES else "",
         "at": row["settled_at"],
         "by": describe_consumer(
-            row["held_by"] or row["settled_by"] or (recipients[-1] if recipients else None)
+            row["held_by"] or row["settled_by"] or (receivers[-1] if receivers else None)
         ),
         "delivery_count": sum(1 for step in row["steps"] if step["event"] in ("delivered", "redelivered")),
     }
@@ -154,12 +154,12 @@ def trace_lines(row: Message) -> list[dict[str, Any]]:
     return lines
 
 
-def _line(style: TraceStyle, by: Recipient | None, at: float | None) -> dict[str, Any]:
-    recipient = describe_consumer(by)
+def _line(style: TraceStyle, by: Receiver | None, at: float | None) -> dict[str, Any]:
+    receiver = describe_consumer(by)
     return {
         "style": style,
-        "text": style.text(recipient),
-        "details": recipient and recipient["details"],
+        "text": style.text(receiver),
+        "details": receiver and receiver["details"],
         "at": at,
         "elapsed_ms": None,
     }

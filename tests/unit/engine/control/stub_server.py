@@ -66,12 +66,12 @@ class RunningServer:
         self.api = ScriptedApi(name)
         self.server = ControlServer(self.api, Keyring(SECRET), **options)
         self.acceptors: dict[str, port.Acceptor] = {auth.CONTROL: self.server.accept}
-        self._links = options.get("links")
+        self._tls = options.get("tls")
         self.endpoint = Endpoint(name, "127.0.0.1", 0)
 
     async def __aenter__(self) -> RunningServer:
         self._listener = await port.listen(
-            "127.0.0.1", self.endpoint.port, self.acceptors, lambda: {"node": self.api.name}, self._links
+            "127.0.0.1", self.endpoint.port, self.acceptors, lambda: {"node": self.api.name}, self._tls
         )
         self.endpoint = Endpoint(self.api.name, *self._listener.sockets[0].getsockname())
         return self

@@ -59,7 +59,7 @@ def test_an_answer_cannot_be_replayed_to_another_challenge() -> None:
         second.receive(answer)
 
 
-def test_a_control_credential_does_not_open_a_peer_link() -> None:
+def test_a_control_credential_does_not_open_a_peer_connection() -> None:
     server = ServerHandshake(Keyring(SECRET), auth.PEER)
     challenge = json.loads(server.challenge()) | {"roles": [auth.CONTROL]}
     answer = json.loads(ClientHandshake(SECRET, auth.CONTROL).answer(json.dumps(challenge).encode()))

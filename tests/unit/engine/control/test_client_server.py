@@ -376,13 +376,13 @@ def test_removed_machine_loses_access_immediately(tmp_path: Path) -> None:
     async def scenario() -> None:
         local_home, remote_home = tmp_path / "here", tmp_path / "there"
         known = {machine_keys.certificate(local_home), machine_keys.certificate(remote_home)}
-        links = machine_keys.TlsContexts(local_home, known)
-        async with RunningServer("node1", links=links) as served:
+        contexts = machine_keys.TlsContexts(local_home, known)
+        async with RunningServer("node1", tls=contexts) as served:
             client_args = [served.endpoint], SECRET, machine_keys.TlsContexts(remote_home, known).client
             async with aclosing(watch(*client_args)) as changes:
                 assert await anext(changes)
                 assert await ThreadedClient(*client_args).call_async("ping")
-                links.set_trusted({links.own_certificate})
+                contexts.set_trusted({contexts.own_certificate})
                 served.api.changes.put_nowait({"secret": True})
                 with pytest.raises(ControlError, match="not a member of the cluster"):
                     await anext(changes)
@@ -412,10 +412,10 @@ def test_unauthenticated_connections_do_not_lock_out_cluster_members(
     monkeypatch.setattr(connection_limiter, "MAX_CLUSTER_HANDSHAKES", 4)
 
     async def scenario() -> None:
-        links = machine_keys.TlsContexts(tmp_path, {machine_keys.certificate(tmp_path)})
+        contexts = machine_keys.TlsContexts(tmp_path, {machine_keys.certificate(tmp_path)})
         anonymous_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         anonymous_tls.check_hostname, anonymous_tls.verify_mode = False, ssl.CERT_NONE
-        async with RunningServer("node1", links=links) as served:
+        async with RunningServer("node1", tls=contexts) as served:
             address = served.endpoint.host, served.endpoint.port
             unauthenticated = [
                 await asyncio.open_connection(*address, ssl=tls)
@@ -424,7 +424,7 @@ def test_unauthenticated_connections_do_not_lock_out_cluster_members(
             assert await unauthenticated[0][0].read() == b"", (
                 "a connection must count toward the limit before its TLS handshake"
             )
-            assert await ThreadedClient([served.endpoint], SECRET, links.client).call_async("ping")
+            assert await ThreadedClient([served.endpoint], SECRET, contexts.client).call_async("ping")
             for _, writer in unauthenticated:
                 writer.close()
 

@@ -12,7 +12,7 @@ def test_a_rejection_does_not_skip_an_earlier_unconfirmed_message() -> None:
     publisher = ConfirmedPublisher(queues)
     for position in (10, 20, 30):
         publisher.publish(position, (MagicMock(),), b"", b"", b"")
-    sink = queues.link().publishes.add.call_args.args[0]
+    sink = queues.proxy().publishes.add.call_args.args[0]
     sink.on_nacked(2, 2)
     assert publisher.first_unconfirmed(default=31) == 10
     sink.on_acked(1, 1)

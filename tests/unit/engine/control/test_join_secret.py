@@ -106,15 +106,15 @@ def test_fake_peer_cannot_forge_log_lines_or_fill_memory(tmp_path: Path, line: b
 
 
 def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
-    links = links_of(tmp_path / "member")
+    contexts = links_of(tmp_path / "member")
 
     def lookup(hello: dict[str, object]) -> bytes:
-        check_presented_certificate(hello, links.own_certificate)
+        check_presented_certificate(hello, contexts.own_certificate)
         return b"key"
 
     async def scenario() -> None:
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            tls = machine_keys.pinning_client((links.own_certificate,))
+            tls = machine_keys.pinning_client((contexts.own_certificate,))
             replies, member = await asyncio.open_connection(
                 served.endpoint.host, served.endpoint.port, ssl=tls
             )
@@ -125,7 +125,7 @@ def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
             writer.close()
 
         async with (
-            RunningServer("node1", links=links, lookup_secret=lookup) as served,
+            RunningServer("node1", tls=contexts, lookup_secret=lookup) as served,
             await asyncio.start_server(
                 relay, "127.0.0.1", 0, ssl=links_of(tmp_path / "other").server
             ) as peer,
@@ -139,9 +139,9 @@ def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
 
 def test_attachment_key_reaches_no_method_that_reveals_its_successor(tmp_path: Path) -> None:
     async def scenario() -> None:
-        links = links_of(tmp_path)
-        async with RunningServer("node1", links=links) as served:
-            tls = machine_keys.pinning_client((links.own_certificate,))
+        contexts = links_of(tmp_path)
+        async with RunningServer("node1", tls=contexts) as served:
+            tls = machine_keys.pinning_client((contexts.own_certificate,))
             console = ThreadedClient([served.endpoint], attachment_key(SECRET), tls)
             for method in ("join", "attach", "rotation_begin"):
                 with pytest.raises(ControlError, match="may not call"):

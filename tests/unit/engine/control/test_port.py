@@ -16,7 +16,7 @@ from tests.unit.engine.control.stub_server import SECRET, RunningServer
 
 
 class EchoPeer(asyncio.Protocol):
-    """Stands in for a peer link."""
+    """Stands in for a peer connection."""
 
     def __init__(self, admission: Admission, challenge: auth.Challenge) -> None:
         self._transport: asyncio.Transport

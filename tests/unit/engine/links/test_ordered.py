@@ -11,24 +11,24 @@ from brokers.embedded.engine.node.queues.ordered import MAX_REJECTIONS, OrderedT
 from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, ConfirmAggregator, pin_target
 
 
-def create_link(group: int) -> Mock:
+def create_proxy(group: int) -> Mock:
     return Mock(group=group, is_congested=False, publishes=Mock(copier=None))
 
 
 def test_a_rejection_lasts_until_the_resume_and_retains_no_queue() -> None:
-    link, channel = create_link(1), Mock(resumed_after=0)
-    target = OrderedTarget(Mock(), [link], {}, Mock(), Mock(), MagicMock(), CachePool(1 << 20))
+    proxy, channel = create_proxy(1), Mock(resumed_after=0)
+    target = OrderedTarget(Mock(), [proxy], {}, Mock(), Mock(), MagicMock(), CachePool(1 << 20))
     target.publish(channel, 1, b"", b"", b"sent", True)
-    link.publishes.ends = []  # The batch is closed.
+    proxy.publishes.ends = []  # The batch is closed.
     target.publish(channel, 2, b"", b"", b"held", True)
-    link.publishes.add.call_args.args[0].on_nacked(1, 1)
+    proxy.publishes.add.call_args.args[0].on_nacked(1, 1)
     target.publish(channel, 3, b"", b"", b"rejected", True)
     assert channel.on_nacked.mock_calls == [call(3, 3)]
     assert not target.channels[channel].active
-    assert sum(change.args[0] for change in link.publishes.count_held.mock_calls) == 0
+    assert sum(change.args[0] for change in proxy.publishes.count_held.mock_calls) == 0
     channel.resumed_after = 3
     target.publish(channel, 4, b"", b"", b"resumed", True)
-    assert [added.args[-1] for added in link.publishes.add.mock_calls] == [b"sent", b"resumed"]
+    assert [added.args[-1] for added in proxy.publishes.add.mock_calls] == [b"sent", b"resumed"]
 
 
 class Fanout:
@@ -36,13 +36,15 @@ class Fanout:
 
     def __init__(self) -> None:
         self.channel, self.pool, self.tag = Mock(resumed_after=0), CachePool(1 << 20), 0
-        self.healthy, self.full = create_link(1), create_link(2)
+        self.healthy, self.full = create_proxy(1), create_proxy(2)
         self.healthy.publishes.add.side_effect = lambda sink, tag, *_: sink.on_acked(tag, tag)
         self.full.publishes.add.side_effect = lambda sink, tag, *_: sink.on_nacked(tag, tag)
         self.full.publishes.add_alone.side_effect = lambda flag, sink, tag, *_: sink.on_nacked(tag, tag)
-        self.admit, links = Mock(), [self.healthy, self.full]
+        self.admit, proxies = Mock(), [self.healthy, self.full]
         flow = Mock(published=0, exchange=Mock(routed=0, extra_copies=0))
-        self.target = OrderedTarget(Mock(), links, {}, cache(ConfirmAggregator), self.admit, flow, self.pool)
+        self.target = OrderedTarget(
+            Mock(), proxies, {}, cache(ConfirmAggregator), self.admit, flow, self.pool
+        )
 
     def publish(self, *bodies: bytes) -> list[bytes]:
         """Return all bodies that the healthy queue has stored so far."""
@@ -75,7 +77,7 @@ def test_retries_of_the_first_message_keep_the_records_of_a_whole_window() -> No
 def test_a_retry_is_confirmed_after_the_full_queue_is_unbound() -> None:
     fanout = Fanout()
     fanout.publish(b"a")
-    fanout.target.links = [fanout.healthy]
+    fanout.target.proxies = [fanout.healthy]
     assert (fanout.publish(b"a"), fanout.channel.on_acked.mock_calls) == ([b"a"], [call(2, 2)])
 
 
@@ -89,11 +91,11 @@ def test_low_memory_does_not_multiply_a_retry() -> None:
 
 
 def test_a_queue_dead_letters_a_retry_once_if_the_route_is_random() -> None:
-    fanout, other = Fanout(), create_link(3)
+    fanout, other = Fanout(), create_proxy(3)
     other.publishes.add.side_effect = fanout.full.publishes.add.side_effect
     other.publishes.add_alone.side_effect = fanout.full.publishes.add_alone.side_effect
-    for link in (fanout.full, other) * 3:
-        fanout.target.links = [link]
+    for proxy in (fanout.full, other) * 3:
+        fanout.target.proxies = [proxy]
         fanout.publish(b"a")
     assert (fanout.full.publishes.add.call_count, other.publishes.add.call_count) == (1, 1)
 
@@ -101,7 +103,7 @@ def test_a_queue_dead_letters_a_retry_once_if_the_route_is_random() -> None:
 def test_a_whole_window_can_be_confirmed_at_once() -> None:
     """An MQTT session queue confirms a message without recipients while it is added."""
     fanout = Fanout()
-    fanout.target.links, publishes = [fanout.healthy], fanout.healthy.publishes
+    fanout.target.proxies, publishes = [fanout.healthy], fanout.healthy.publishes
     confirm, publishes.add.side_effect = publishes.add.side_effect, None
     fanout.publish(b"first")
     publishes.ends, publishes.add.side_effect = (

@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.messages.searchable_body import (
     MAX_DECODED_BYTES,
     SearchGap,
     decode_body,
-    decoding_hints,
+    find_encoding_markers,
 )
 from brokers.embedded.engine.storage.search import CHUNK_BYTES, find_matching_ranges
 
@@ -75,7 +75,7 @@ def test_the_log_prefilter_keeps_encoded_messages(name: str, offset: int) -> Non
 
 def test_the_log_prefilter_skips_plain_messages() -> None:
     headers = header_of("application/json", "utf-8") + header_of("text/plain; charset=UTF-8", None)
-    assert not decoding_hints(headers + header_of(None, None))
+    assert not find_encoding_markers(headers + header_of(None, None))
 
 
 @pytest.mark.parametrize(
@@ -140,4 +140,4 @@ def test_text_that_starts_like_zlib_data_is_text() -> None:
 def test_an_unsupported_celery_compression_is_reported() -> None:
     header = encode_header(BasicProperties(None, "utf-8", {"compression": "application/x-brotli"}), 2)
     assert decode_body(header, b"\x8b\xff").gap == SearchGap.UNDECODABLE
-    assert decoding_hints(header)
+    assert find_encoding_markers(header)

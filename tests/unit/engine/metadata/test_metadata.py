@@ -287,7 +287,7 @@ def test_command_with_arbitrary_field_is_rejected_or_applied(command: Command, d
     if result.error is not None:
         assert result.events == ()
         # only the session's cached result may change
-        metadata.state.sessions = Cluster().metadata.state.sessions
+        metadata.state.result_cache = Cluster().metadata.state.result_cache
         assert metadata.snapshot() == before
     restored = Metadata()
     restored.restore(metadata.snapshot())

@@ -17,11 +17,11 @@ from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
 from brokers.embedded.engine.core.mqtt import client, messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
+from brokers.embedded.engine.core.queue_protocol import copies
+from brokers.embedded.engine.core.queue_protocol.messages import Published
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishBacklog
 from brokers.embedded.engine.core.routing import router
-from brokers.embedded.engine.core.session import copies
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import PublishBacklog
-from brokers.embedded.engine.core.session.messages import Published
 from brokers.embedded.engine.node.mqtt.sessions import MAX_COMMAND_WEIGHT, weigh
 from tests.sim.system.mqtt.codec import Codec, Packet, Type
 from tests.unit.engine.amqp.recording import route
@@ -146,13 +146,13 @@ def test_a_large_fan_out_continues_only_after_commits(
     monkeypatch.setattr(copies, "MAX_UNCOMMITTED_BYTES", 2500)
     node, load, sink = Node(), PublishBacklog().get_vhost(ResourceAccount().get_usage("/")), Mock()
     connect(node, *(f"$share/{number}/a" for number in range(80)))
-    link = QueueLink(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
-    link.publishes.copier = copies.Copier(link, Mock(vhost="/", home=1), node.metadata)
-    link.publishes.add(sink, 1, route("amq.topic", "a"), messages.to_header(1, {}, {}, 1000, 0), bytes(1000))
+    proxy = QueueProxy(1, QUEUE, 1, load, send=Mock(), mark=Mock(), congested=Mock())
+    proxy.publishes.copier = copies.Copier(proxy, Mock(vhost="/", home=1), node.metadata)
+    proxy.publishes.add(sink, 1, route("amq.topic", "a"), messages.to_header(1, {}, {}, 1000, 0), bytes(1000))
     for is_committing in (False, True):
         for _ in range(20):
-            link.flush()
-            link.receive(1, Published(1, link.publishes.serial * is_committing))
+            proxy.flush()
+            proxy.receive(1, Published(1, proxy.publishes.serial * is_committing))
         assert sink.on_acked.called == is_committing
         assert load.size < 12_000
     assert load.size == 0
@@ -179,10 +179,10 @@ def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
 def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "MAX_CACHED_RECIPIENTS", 1)
     monkeypatch.setattr(copies, "_group", group := Mock(return_value=[]))
-    node, link = Node(), Mock()
+    node, proxy = Node(), Mock()
     connect(node, "#")
-    (link.name,) = node.metadata.state.vhosts["/"].mqtt.tries
-    copier = copies.Copier(link, Mock(vhost="/"), node.metadata)
+    (proxy.name,) = node.metadata.state.vhosts["/"].mqtt.tries
+    copier = copies.Copier(proxy, Mock(vhost="/"), node.metadata)
     for number, key in enumerate("aaba"):
         node.cluster.commit(commands.set_vhost(f"unrelated-{number}"))
         copier.add(None, 0, route("amq.topic", key), messages.to_header(1, {}, {}, 0, 0), b"")

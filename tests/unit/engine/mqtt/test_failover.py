@@ -9,12 +9,12 @@ from brokers.embedded.engine.core.mqtt.deliveries import SESSION_PACKET_IDS
 from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue.recipients import RECIPIENT
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
-from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.core.session.settlements import ACK
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.sim.system.mqtt.codec import Codec, Type
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import Node
-from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
+from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
 
 CODEC = Codec(is_v5=True)
 

@@ -21,9 +21,9 @@ from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.mqtt import messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, encode_binary, encode_packet, with_length
 from brokers.embedded.engine.core.queue.recipients import RECIPIENT, read_recipient
+from brokers.embedded.engine.core.queue_protocol.copies import HeaderTemplate, build_recipient
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
-from brokers.embedded.engine.core.session.copies import HeaderTemplate, build_recipient
 from tests.sim.system.mqtt.codec import Codec
 from tests.unit.engine import value_strategies
 from tests.unit.engine.amqp import strategies as amqp

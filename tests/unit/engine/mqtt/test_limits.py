@@ -17,13 +17,13 @@ from brokers.embedded.engine.core.mqtt.versions import Version
 from brokers.embedded.engine.core.queue import recipients
 from brokers.embedded.engine.core.queue.backlogs import Backlog
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
-from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.core.session.expiry_and_limits import EVICTION_DELAY_MS
-from brokers.embedded.engine.core.session.settlements import ACK
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import EVICTION_DELAY_MS
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import QUEUE, Node
 from tests.unit.engine.mqtt.test_abuse import connect, send
-from tests.unit.engine.session.test_expiry_and_limits import NODE, Queue
+from tests.unit.engine.queue_protocol.test_expiry_and_limits import NODE, Queue
 
 SIZE = 10_000
 TRANSIENT = topics.get_transient_queue("n1")

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.metadata.mqtt import MqttState
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.versions import Doubt, Version
-from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.management import mqtt
 from brokers.embedded.engine.node.cluster.rpc import Committer
 from brokers.embedded.engine.node.mqtt import corrections, retained, sessions, wills
@@ -32,7 +32,7 @@ from tests.unit.engine.mqtt.test_abuse import CODEC
 from tests.unit.engine.node.test_bounded_work import until
 from tests.unit.engine.node.test_queue_rows import declare, node_with_queues
 
-Scenario = Callable[[Node, QueueLink], Awaitable[None]]
+Scenario = Callable[[Node, QueueProxy], Awaitable[None]]
 
 
 class Client:
@@ -76,9 +76,9 @@ class Client:
         return [packet.payload for packet in self.get(Type.PUBLISH)]
 
 
-def retain(link: QueueLink, names: str) -> None:
+def retain(proxy: QueueProxy, names: str) -> None:
     for name in names:
-        link.publishes.add(
+        proxy.publishes.add(
             None, 0, route("amq.topic", name), messages.to_header(1, {}, {}, 1, 0), name.encode()
         )
 
@@ -105,9 +105,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
         node = await node_with_queues(tmp_path, 0)
         try:
             await declare(node, topics.RETAINED_QUEUE)
-            link = node.queues.link(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
-            await until(lambda: link.leader is not None)
-            await scenario(node, link)
+            proxy = node.queues.proxy(node.service.metadata.state.queue("/", topics.RETAINED_QUEUE))
+            await until(lambda: proxy.leader is not None)
+            await scenario(node, proxy)
         finally:
             await node.stop()
 
@@ -119,12 +119,12 @@ def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
 ) -> None:
     monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.05)
 
-    async def scenario(node: Node, link: QueueLink) -> None:
-        leader, link.leader = link.leader, None  # The link then holds its batches back.
-        retain(link, "a")
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        leader, proxy.leader = proxy.leader, None  # The proxy then holds its batches back.
+        retain(proxy, "a")
         await (client := Client(node)).subscribe("a")
-        link.leader = leader
-        link.publishes.send_pending_batches()
+        proxy.leader = leader
+        proxy.publishes.send_pending_batches()
         node.scheduler.wake()
         assert await client.receive(1) == [b"a"]
 
@@ -132,8 +132,8 @@ def test_a_new_subscription_gets_a_retained_message_that_was_still_in_transit(
 
 
 def test_each_filter_gets_all_pages_once(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
-        retain(link, "abcde")
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        retain(proxy, "abcde")
         await (client := Client(node)).subscribe("+/none", "#", "c")
         assert b"".join(await client.receive(6)) == b"abcdec"
 
@@ -141,8 +141,8 @@ def test_each_filter_gets_all_pages_once(run: Callable[[Scenario], None]) -> Non
 
 
 def test_a_client_that_receives_nothing_has_one_page_stored(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
-        retain(link, "abc")
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        retain(proxy, "abc")
         await declare(node, name := topics.get_replicated_queue("c"))
         group = node.service.metadata.state.queue("/", name).group
         await until(lambda: group in node.queues.replicas and node.queues.replicas[group].leader)
@@ -161,9 +161,9 @@ def test_a_client_that_receives_nothing_has_one_page_stored(run: Callable[[Scena
 def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
     run: Callable[[Scenario], None],
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
-        retain(link, "ab")
-        await until(lambda: link.publishes.committed_batches)
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        retain(proxy, "ab")
+        await until(lambda: proxy.publishes.committed_batches)
         raise_disk_alarm(node, True)
         assert node.broker.flow.is_blocking
         await (client := Client(node, is_persistent=False)).subscribe("#")
@@ -180,8 +180,8 @@ def test_pages_wait_during_a_disk_alarm_even_if_the_client_reconnects(
 
 
 def test_a_resumed_session_continues_after_its_last_page(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
-        retain(link, "abcde")
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        retain(proxy, "abcde")
         node.mqtt.settings = replace(node.mqtt.settings, prefetch=1)
         await Client(node).subscribe("#")
         await until(lambda: get_state(node).sessions["c"].retained_after == b"b".hex())
@@ -197,8 +197,8 @@ def test_unavailable_retained_messages_do_not_look_empty(
     monkeypatch.setattr(retained, "SUBACK_TIMEOUT_S", 0.02)
     monkeypatch.setattr(retained, "UNAVAILABLE_TIMEOUT_S", 0.05)
 
-    async def scenario(node: Node, link: QueueLink) -> None:
-        node.queues.fence(link.group, ValueError("damaged"))
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
+        node.queues.fence(proxy.group, ValueError("damaged"))
         (client := Client(node)).send(CODEC.subscribe(1, ["#"], 1))
         await until(lambda: client.get(Type.DISCONNECT))
         assert not client.get(Type.SUBACK)
@@ -208,11 +208,11 @@ def test_unavailable_retained_messages_do_not_look_empty(
 
 
 def test_an_unavailable_session_queue_does_not_look_absent(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await Client(node).subscribe("#")
         info = node.service.metadata.state.queue("/", topics.get_replicated_queue("c"))
         node.queues.fence(info.group, ValueError("damaged"))
-        await until(lambda: node.queues.link(info).crashed)
+        await until(lambda: node.queues.proxy(info).crashed)
         for client in (Client(node) for _ in range(2)):
             await until(partial(client.get, Type.DISCONNECT))
             assert client.get(Type.CONNACK)[0].flags
@@ -228,14 +228,14 @@ def publish_late(node: Node, queue: str, subscribed_at: int) -> None:
     """Add a message that another node has routed some seconds ago."""
     routed_at = node.clock.now() - 5000
     extra = Version(routed_at, "other-1", 1, routed_at, subscribed_at).to_headers()
-    link = node.queues.link(node.service.metadata.state.queue("/", queue))
-    link.publishes.add(None, 0, route("amq.topic", "a"), messages.to_header(1, {}, extra, 4, 0), b"late")
+    proxy = node.queues.proxy(node.service.metadata.state.queue("/", queue))
+    proxy.publishes.add(None, 0, route("amq.topic", "a"), messages.to_header(1, {}, extra, 4, 0), b"late")
 
 
 def test_a_subscriber_gets_a_value_that_was_routed_before_its_subscription_but_stored_after_it(
     run: Callable[[Scenario], None],
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (known := Client(node, "known")).subscribe("a")
         subscribed_at = get_state(node).subscribed_at
         await (client := Client(node)).subscribe("+")
@@ -251,7 +251,7 @@ def test_a_subscriber_gets_a_value_that_was_routed_before_its_subscription_but_s
 def test_a_late_message_is_followed_by_the_current_value(
     run: Callable[[Scenario], None], value: bytes
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (client := Client(node)).subscribe("a")
         await client.retain("a", value)
         for queue in (topics.RETAINED_QUEUE, topics.get_replicated_queue("c")):
@@ -267,7 +267,7 @@ def test_a_late_message_is_followed_by_the_current_value(
 def test_a_delayed_will_does_not_replace_a_newer_value(
     run: Callable[[Scenario], None], value: bytes | None, expected: list[bytes]
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (watcher := Client(node, "watcher")).subscribe("a")
         await (device := Client(node, will=Will("a", b"offline", 1, 60, True))).retain("a", b"first")
         device.connection.on_socket_closed()
@@ -296,7 +296,7 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
 def test_a_correction_repeats_no_more_than_it_may(
     run: Callable[[Scenario], None], options: int, doubt_age_ms: int, is_live: bool, count: int
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         client = Client(node)
         client.send(CODEC.subscribe(1, ["a"], options) + CODEC.publish("a", b"own", 2, 1, True, False))
         await until(lambda: client.get(Type.PUBREC))
@@ -313,7 +313,7 @@ def test_a_correction_repeats_no_more_than_it_may(
 
 
 def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (watcher := Client(node, "watcher")).subscribe("a")
         await (silent := Client(node, will=Will("a", b"offline", 1, 0, True))).retain("b", b"connected")
         await watcher.retain("a", b"another device is online")
@@ -324,14 +324,14 @@ def test_every_will_on_a_shared_topic_is_published(run: Callable[[Scenario], Non
 
 
 def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         devices = [Client(node, name, Will(name, b"offline", 1, 0, True)) for name in "abcdefgh"]
         await until(lambda: all(device.get(Type.CONNACK) for device in devices))
         raise_disk_alarm(node, True)
         task_count = len(asyncio.all_tasks())
         for device in devices:
             device.connection.on_socket_closed()
-        await until(lambda: link.publishes.backlog_bytes and len(get_state(node).due_wills) == len(devices))
+        await until(lambda: proxy.publishes.backlog_bytes and len(get_state(node).due_wills) == len(devices))
         assert len(asyncio.all_tasks()) < task_count + len(devices)
 
     run(scenario)
@@ -341,7 +341,7 @@ def test_waiting_wills_need_no_tasks(run: Callable[[Scenario], None]) -> None:
 def test_wills_that_an_alarm_has_held_back_precede_the_next_status(
     run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch, is_retained: bool
 ) -> None:
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         await (watcher := Client(node, "watcher")).subscribe("a")
         raise_disk_alarm(node, True)
         monkeypatch.setattr(sessions, "WILL_WAIT_S", 0)
@@ -369,7 +369,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
         policy = Policy("p", "^blocked$", "queues", 0, {"max-length": length, "overflow": "reject-publish"})
         await Committer(node.scheduler, node.broker.topology).commit(commands.set_policy("/", policy))
 
-    async def scenario(node: Node, link: QueueLink) -> None:
+    async def scenario(node: Node, proxy: QueueProxy) -> None:
         names = "healthy", "blocked"
         for name in names:
             await declare(node, name)
@@ -387,7 +387,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
             await until(partial(Client(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
         await until(
             lambda: (
-                node.queues.links.get(blocked.group) and caplog.text.count("waits for queue 'blocked'") == 2
+                node.queues.proxies.get(blocked.group) and caplog.text.count("waits for queue 'blocked'") == 2
             )
         )
         await until(lambda: healthy.state.messages == 2)

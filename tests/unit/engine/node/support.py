@@ -8,9 +8,9 @@ from dataclasses import fields
 from types import SimpleNamespace
 from typing import TypeVar
 
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
-LAYERS = {"cluster": ClusterLayer, "messaging": MessagingLayer}
+LAYERS = {"cluster": ClusterComponents, "messaging": MessagingComponents}
 
 Component = TypeVar("Component")
 

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.management.log_source import HOLD_DURATION_S, LogSource
 from tests.unit.engine.node.support import assemble
-from tests.unit.engine.session.test_compactor import Queue, Replica, run_traffic
+from tests.unit.engine.queue_protocol.test_compactor import Queue, Replica, run_traffic
 
 
 class Source:

@@ -123,7 +123,7 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
         )
         pending_call = asyncio.ensure_future(handlers.methods[method](params))
         await asyncio.sleep(0)
-        peers.links = {3: None}
+        peers.connections = {3: None}
         node_calls.peer_down(2)
         leaders[7] = 3
         while len(sent) < 2 and not pending_call.done():

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, EVENT_EXCHANGE, QueueInfo
 from brokers.embedded.engine.core.pacing import TimeSlice
-from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.node.listeners import event_exchange
 from brokers.embedded.engine.node.listeners.event_exchange import EventExchange
 from tests.unit.engine.metadata.support import Cluster
@@ -34,7 +34,7 @@ class Node:
             self.cluster.client().ok(m.QueueBind("events", EVENT_EXCHANGE, "#"))
         self.keys: list[str] = []
         self.wakes: list[None] = []
-        link = SimpleNamespace(
+        proxy = SimpleNamespace(
             is_congested=False,
             publishes=SimpleNamespace(
                 add=lambda sink, tag, route, *content: self.keys.append(split_route(route)[1])
@@ -44,7 +44,7 @@ class Node:
         self.events = EventExchange(
             "node1",
             self.cluster.metadata,
-            lambda info: cast(QueueLink, link),
+            lambda info: cast(QueueProxy, proxy),
             {},
             self.slice,
             lambda: self.wakes.append(None),

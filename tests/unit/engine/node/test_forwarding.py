@@ -17,9 +17,9 @@ from brokers.embedded.engine.core.queue import entries, forwarding
 from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
 from brokers.embedded.engine.core.queue.standby_entries import can_replicate
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 from brokers.embedded.engine.core.routing import router
-from brokers.embedded.engine.core.session import expiry_and_limits
 from brokers.embedded.engine.node.queues import dead_letters, forwarder
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.unit.engine.amqp.recording import publish
@@ -281,9 +281,9 @@ def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers
         queues._suspend(slow)
         queues._suspended.remove(slow.group)
         send(client, "plain", BODIES[:1])
-        await until(lambda: fenced in queues.links and queues.links[fenced].publishes.committed_batches)
+        await until(lambda: fenced in queues.proxies and queues.proxies[fenced].publishes.committed_batches)
         queues.lift_damage_fence(fenced)
-        await until(lambda: not queues.links[fenced].crashed)
+        await until(lambda: not queues.proxies[fenced].crashed)
         queues._suspend(slow)
         await until(lambda: not broker.messages("plain"))
         assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES[:1]

@@ -15,10 +15,10 @@ from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.client import Delivery, Outcome
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.queue.entries import SETTLE
-from brokers.embedded.engine.core.session import messages as m
+from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.node.listeners.amqp import WRITE_HIGH_WATER_BYTES
 from tests.unit.engine.node.test_queue_rows import node_with_queues
-from tests.unit.engine.session.test_session import FakeConsumer
+from tests.unit.engine.queue_protocol.test_leader_and_proxy import FakeConsumer
 
 
 def test_delivery_is_flushed_before_its_settlement_is_proposed(
@@ -42,7 +42,7 @@ def test_delivery_is_flushed_before_its_settlement_is_proposed(
             flush()
 
         [info] = node.service.metadata.state.queues()
-        link = node.queues.link(info)
+        link = node.queues.proxy(info)
         monkeypatch.setattr(link.consumers, "_encode_identity", lambda consumer: b"")
         monkeypatch.setattr(link.consumers, "_admit_delivery", lambda consumer: True)
         monkeypatch.setattr(node.replication, "propose", record_propose)
@@ -93,7 +93,7 @@ def test_input_deferred_during_an_iteration_does_not_wait_for_a_tick(
         resume = Mock()
         with monkeypatch.context() as patched:
             # as when a confirm resumes a connection whose buffered input exceeds the time slice
-            patched.setattr(node.queues, "flush_links", lambda: node.broker.slice.defer(resume))
+            patched.setattr(node.queues, "flush_proxies", lambda: node.broker.slice.defer(resume))
             node._turn()
         while node.scheduler.is_scheduled:
             node._turn()
@@ -110,7 +110,7 @@ def test_fault_while_sending_confirms_restarts_only_the_queue(
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
         [info] = node.service.metadata.state.queues()
-        replica, link = node.queues.replicas[info.group], node.queues.link(info)
+        replica, link = node.queues.replicas[info.group], node.queues.proxy(info)
         leader, send = replica.leader, node.queues.send
 
         def fail_once(node_id: int, message: m.Message) -> None:

@@ -125,7 +125,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
 
     async def ask(node: int, command: object) -> None:
         if node == lost.id:
-            raise timed_out("its link ends while it is asked")
+            raise timed_out("its connection ends while it is asked")
 
     async def reach(host: str, port: int) -> None:
         raise ControlError(CONFLICT, "nothing was against it")
@@ -141,7 +141,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
             ),
             me=me,
         ),
-        credentials=SimpleNamespace(links=object()),
+        credentials=SimpleNamespace(connections=object()),
         scheduler=scheduler,
         calls=SimpleNamespace(call_node=ask),
         metadata=Metadata(),
@@ -230,7 +230,9 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
     config = ClusterConfig(tmp_path, "id", "name", (other, me), (1,), host=me.host)
     config.save()
     metadata = Metadata()
-    peers = SimpleNamespace(set_members=lambda others: None, flush=lambda: None, links={}, linked_hosts=dict)
+    peers = SimpleNamespace(
+        set_members=lambda others: None, flush=lambda: None, connections={}, connected_hosts=dict
+    )
     machines = machines_with(local=SimpleNamespace(config=config, me=me), metadata=metadata, peers=peers)
 
     async def learn() -> None:
@@ -246,7 +248,7 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
     asyncio.run(learn())
 
 
-def test_removed_node_stays_linked_while_it_votes_and_is_notified_before_unlinking(
+def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_unlinking(
     tmp_path: Path,
 ) -> None:
     me, other = (NodeConfig.from_amqp_port(5672, n, f"node{n}", f"10.0.0.{n}", f"key{n}") for n in (1, 2))
@@ -257,16 +259,16 @@ def test_removed_node_stays_linked_while_it_votes_and_is_notified_before_unlinki
         metadata.apply(commands.add_node(node.name, node.addresses, node.id))
     metadata.apply(commands.remove_node(other.id))
     events: list[object] = []
-    links = {other.id: None}
+    connections = {other.id: None}
 
     def set_peers(others: Iterable[NodeConfig]) -> None:
         events.append(list(others))
         if not events[-1]:
-            links.clear()
+            connections.clear()
 
     peers = SimpleNamespace(
-        links=links,
-        linked_hosts=dict,
+        connections=connections,
+        connected_hosts=dict,
         send=lambda peer, channel, parts, lane: events.append((peer, parts)),
         flush=lambda: events.append("flushed"),
         set_members=set_peers,
@@ -276,8 +278,8 @@ def test_removed_node_stays_linked_while_it_votes_and_is_notified_before_unlinki
     machines = machines_with(
         local=SimpleNamespace(config=config, me=me),
         peers=peers,
-        credentials=SimpleNamespace(links=None),
-        directory=SimpleNamespace(live_nodes=lambda: [me.id, *links]),
+        credentials=SimpleNamespace(connections=None),
+        directory=SimpleNamespace(live_nodes=lambda: [me.id, *connections]),
         metadata=metadata,
         replication=SimpleNamespace(
             multi=SimpleNamespace(status=lambda group: status, is_leader=lambda group: False)

@@ -7,7 +7,7 @@ import pytest
 from brokers.embedded.engine.control.message_outcomes import EVENT_NAMES, OUTCOMES
 from brokers.embedded.engine.control.message_outcomes import UNKNOWN as NOT_NOTED
 from brokers.embedded.engine.core.queue.journal import UNKNOWN, Journal, JournalRecord, MessageEvent
-from brokers.embedded.engine.core.session.recorder import ConsumerIdentity, encode_identity
+from brokers.embedded.engine.core.queue_protocol.recorder import ConsumerIdentity, encode_identity
 from brokers.embedded.engine.management.message_traces import MessageTraces, TraceStep, trace_end
 
 D, R, B, A = MessageEvent.DELIVERED, MessageEvent.REDELIVERED, MessageEvent.RETURNED, MessageEvent.ACKED

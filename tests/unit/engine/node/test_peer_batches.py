@@ -18,14 +18,14 @@ from brokers.embedded.engine.core.peer_stream import (
     Outbox,
     frame_parts,
 )
+from brokers.embedded.engine.core.queue_protocol import codec as session
+from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.raft import codec as raft
 from brokers.embedded.engine.core.raft.messages import AppendEntries, Claims, SnapshotChunk
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
-from brokers.embedded.engine.core.session import codec as session
-from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.node.cluster.peers import DELIVERY, RAFT, SESSION
+from brokers.embedded.engine.node.cluster.peers import DELIVERY, QUEUE, RAFT
 
-CODECS = {RAFT: raft, SESSION: session, DELIVERY: session}
+CODECS = {RAFT: raft, QUEUE: session, DELIVERY: session}
 SIZES = (1, 100, MAX_COPIED_BYTES, MAX_COPIED_BYTES + 1, FRAGMENT_BYTES - 9, 3 * FRAGMENT_BYTES)
 
 
@@ -38,8 +38,8 @@ def random_message(rng: random.Random, number: int) -> tuple[int, Any]:
             (RAFT, AppendEntries(group, 1, number, 1, 0, 2**64 - 1, entries)),
             (RAFT, SnapshotChunk(group, 1, 1, number, False, entries, b"")),
             (RAFT, Claims(number, [(1, 2, 2**63)] * count)),
-            (SESSION, m.Publish(group, payload)),
-            (SESSION, m.Held(group, number, [(0, 2**63)] * count)),
+            (QUEUE, m.Publish(group, payload)),
+            (QUEUE, m.Held(group, number, [(0, 2**63)] * count)),
             (DELIVERY, m.Deliver(group, number, [(0, False, [len(payload)], memoryview(payload))])),
         ]
     )
@@ -72,13 +72,13 @@ def test_messages_of_all_sizes_arrive_in_lane_order(seed: int) -> None:
         pass
     assert received == sent
     assert not outbox.waiting.total()
-    assert outbox._sent == inbox._received, "a difference would accumulate until the link stalls"
+    assert outbox._sent == inbox._received, "a difference would accumulate until the connection stalls"
 
 
 def test_batches_of_the_smallest_messages_respect_the_frame_size_and_the_window() -> None:
     outbox, message = Outbox(), session.encode(m.Disconnected(1))
     for _ in range(MIN_WINDOW_BYTES // len(message) + 100):
-        outbox.put(SESSION, message, 1)
+        outbox.put(QUEUE, message, 1)
     data = outbox.take()
     assert MIN_WINDOW_BYTES <= len(data) < MIN_WINDOW_BYTES + 20
     assert outbox.is_window_full
@@ -106,7 +106,7 @@ def test_invalid_message_rejects_its_whole_batch(
 
 
 def test_damaged_frame_raises_only_value_error() -> None:
-    """Any other exception would stop the node instead of closing the link."""
+    """Any other exception would stop the node instead of closing the connection."""
     rng = random.Random(0)
     for number in range(3000):
         channel, message = random_message(rng, number)

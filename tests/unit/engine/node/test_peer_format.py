@@ -9,12 +9,12 @@ from typing import Any, get_type_hints
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
 from brokers.embedded.engine.core.queue.entries import Run, encode_batch
+from brokers.embedded.engine.core.queue_protocol import codec as session
+from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.raft import codec as raft
 from brokers.embedded.engine.core.raft.messages import GroupClaim
 from brokers.embedded.engine.core.raft.messages import Message as RaftMessage
 from brokers.embedded.engine.core.raft.records import Entry
-from brokers.embedded.engine.core.session import codec as session
-from brokers.embedded.engine.core.session import messages as m
 from brokers.embedded.engine.node.cluster import peers
 
 EXPECTED_FORMAT_AND_DIGEST = (15, "2b8f6217032ab369")
@@ -44,7 +44,7 @@ def encode_samples() -> bytes:
     for raft_message in samples(RaftMessage):
         outbox.put(peers.RAFT, raft.encode(raft_message), 1)
     for message in samples(m.Message):
-        outbox.put(peers.SESSION, session.encode(message), 1)
+        outbox.put(peers.QUEUE, session.encode(message), 1)
     outbox.put(peers.DELIVERY, (b"head", bytes(3 * FRAGMENT_BYTES)), 1)
     return outbox.take()
 

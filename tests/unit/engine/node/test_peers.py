@@ -1,4 +1,4 @@
-"""The link between two nodes, with a slow peer or a peer that supports another format."""
+"""The connection between two nodes, with a slow peer or a peer that supports another format."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.peer_stream import MIN_WINDOW_BYTES
 from brokers.embedded.engine.node.clocks import SteadyClock
-from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, SESSION, Peers
+from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, QUEUE, Peers
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -23,7 +23,7 @@ MEGABYTE = 1 << 20
 
 
 class LinkEnd:
-    """One node's side of a peer link."""
+    """One node's side of a peer connection."""
 
     def __init__(self, config: ClusterConfig, me: NodeConfig) -> None:
         self.me = me
@@ -31,7 +31,7 @@ class LinkEnd:
         """The cluster's format version, as known to this node."""
         self.frames: list[tuple[int, int]] = []
         """(channel, size) of each received frame."""
-        self.linked = asyncio.Event()
+        self.connected = asyncio.Event()
         self.frame_received = asyncio.Event()
         sync_marker = SyncMarker(config.home / f"{me.name}.synced")
         self.peers = Peers(
@@ -45,10 +45,10 @@ class LinkEnd:
         self.peers.handler = self
 
     def on_peer_up(self, node: int, boot: int) -> None:
-        self.linked.set()
+        self.connected.set()
 
     def on_peer_down(self, node: int) -> None:
-        self.linked.clear()
+        self.connected.clear()
 
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         self.frames.append((channel, len(frame + rest)))
@@ -69,31 +69,31 @@ async def start_pair(folder: Path) -> tuple[LinkEnd, LinkEnd]:
 
 
 @pytest.mark.integration
-def test_slow_peer_causes_backpressure_without_losing_the_link(tmp_path: Path) -> None:
+def test_slow_peer_causes_backpressure_without_losing_the_connection(tmp_path: Path) -> None:
     async def run() -> None:
         first, second = await start_pair(tmp_path)
         async with asyncio.timeout(30):
-            await first.linked.wait()
-            await second.linked.wait()
-            reading = second.peers.links[first.me.id].transport
+            await first.connected.wait()
+            await second.connected.wait()
+            reading = second.peers.connections[first.me.id].transport
             reading.pause_reading()
             large = bytes(MEGABYTE)
             for _ in range(300):
-                first.peers.send(second.me.id, SESSION, [large], 1)
+                first.peers.send(second.me.id, QUEUE, [large], 1)
                 first.peers.flush()
                 await asyncio.sleep(0)
             first.peers.send(second.me.id, LEASE, [b"urgent"])
             first.peers.flush()
-            assert first.linked.is_set()
-            assert first.peers.is_backlogged(second.me.id, SESSION)
+            assert first.connected.is_set()
+            assert first.peers.is_backlogged(second.me.id, QUEUE)
             assert not first.peers.is_backlogged(second.me.id, LEASE)
-            link = first.peers.links[second.me.id]
-            assert 300 * MEGABYTE - link.outbox.waiting[SESSION] < MAX_CHANNEL_BACKLOG_BYTES // 8
+            connection = first.peers.connections[second.me.id]
+            assert 300 * MEGABYTE - connection.outbox.waiting[QUEUE] < MAX_CHANNEL_BACKLOG_BYTES // 8
             reading.resume_reading()
             while len(second.frames) < 301:
                 second.frame_received.clear()
                 await second.frame_received.wait()
-        assert second.frames == [(LEASE, 6)] + 300 * [(SESSION, MEGABYTE)]
+        assert second.frames == [(LEASE, 6)] + 300 * [(QUEUE, MEGABYTE)]
         assert MEGABYTE > MIN_WINDOW_BYTES
         await first.peers.close()
         await second.peers.close()
@@ -122,12 +122,12 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
         first, second = await start_pair(tmp_path)
         second.format = format_
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            while len(attempts) < 4 and not second.linked.is_set():
+            while len(attempts) < 4 and not second.connected.is_set():
                 await asyncio.sleep(0.01)
-        linked = second.linked.is_set()
+        connected = second.connected.is_set()
         await second.peers.close()
         await first.peers.close()
-        return linked
+        return connected
 
     with caplog.at_level(logging.WARNING, "brokers.embedded.engine.node.cluster.peers"):
         assert asyncio.run(run()) == (format_ == NEWEST_FORMAT)
@@ -135,15 +135,15 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
     assert bool(warnings) == (format_ > NEWEST_FORMAT)
 
 
-def test_link_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(tmp_path: Path) -> None:
+def test_connection_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(tmp_path: Path) -> None:
     """A node that has just started accepts any version until it has read the format from the metadata."""
 
     async def run() -> None:
         first, second = await start_pair(tmp_path)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            await second.linked.wait()
+            await second.connected.wait()
             second.format = NEWEST_FORMAT + 1
-            while second.linked.is_set():
+            while second.connected.is_set():
                 second.peers.tick()
                 await asyncio.sleep(0)
         await second.peers.close()
@@ -152,7 +152,7 @@ def test_link_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(
     asyncio.run(run())
 
 
-def test_dialing_the_address_of_another_node_does_not_disturb_its_link(tmp_path: Path) -> None:
+def test_dialing_the_address_of_another_node_does_not_disturb_its_connection(tmp_path: Path) -> None:
     """A name may point at another member for a while, when IP addresses are reassigned."""
 
     async def run() -> None:
@@ -161,13 +161,13 @@ def test_dialing_the_address_of_another_node_does_not_disturb_its_link(tmp_path:
         await second.peers.start([third.me], no_control)
         await third.peers.start([second.me], no_control)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
-            await second.linked.wait()
-            await third.linked.wait()
-            link = second.peers.links[third.me.id]
+            await second.connected.wait()
+            await third.connected.wait()
+            connection = second.peers.connections[third.me.id]
             third.peers.set_members([replace(absent, peer=second.me.peer), second.me])
             while "node 1 was expected" not in third.peers.last_close_reason:
                 await asyncio.sleep(0.01)
-        assert not link.closed
+        assert not connection.closed
         await third.peers.close()
         await second.peers.close()
 

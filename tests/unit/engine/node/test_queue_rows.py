@@ -36,7 +36,7 @@ async def node_with_queues(folder: Path, count: int) -> Node:
     for number in range(count):
         await declare(node, f"q{number}")
     for info in list(node.service.metadata.state.queues()):
-        node.queues.link(info).publishes.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
+        node.queues.proxy(info).publishes.add(None, 0, b"\0\1q", b"\0<\0\0" + bytes(10), b"body")
     while any(not replica.state.messages for replica in node.queues.replicas.values()):
         await asyncio.sleep(0)
     return node

@@ -17,8 +17,8 @@ from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.pacing import TimeSlice
-from brokers.embedded.engine.core.session.link_consumers import LinkConsumers
-from brokers.embedded.engine.core.session.link_requests import LinkRequests
+from brokers.embedded.engine.core.queue_protocol.proxy_consumers import ProxyConsumers
+from brokers.embedded.engine.core.queue_protocol.proxy_requests import ProxyRequests
 from brokers.embedded.engine.management.definitions import export
 from brokers.embedded.engine.node.listeners import logins
 from brokers.embedded.engine.node.listeners.revocation import Revocation
@@ -73,7 +73,7 @@ def test_losing_read_permission_closes_the_channel_and_requeues(run: Run, holder
 def test_an_unanswered_get_is_revoked(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(broker: Broker) -> None:
         client = await with_message(broker)
-        monkeypatch.setattr(LinkConsumers, "get", lambda *args: None)
+        monkeypatch.setattr(ProxyConsumers, "get", lambda *args: None)
         client.send(m.BasicGet("q"))
         await permit(broker, read="")
         assert (await client.expect(m.ChannelClose)).reply_code == 403
@@ -326,7 +326,7 @@ def test_an_unfinished_review_lets_no_revoked_delivery_pass(
             m.BasicConsume("q", no_ack=True),
         )
         await publisher.call(m.ConfirmSelect())
-        monkeypatch.setattr(Revocation, "_continue_review", lambda *args: None)
+        monkeypatch.setattr(Revocation, "_continue_permission_check", lambda *args: None)
         await permit(broker, read="^amq" if revoked == "queue" else "^q$")
         publisher.send(publish(1, exchange="amq.fanout"))
         await publisher.expect(m.BasicAck)
@@ -346,7 +346,7 @@ def test_a_bind_of_an_exclusive_queue_that_is_not_committed_yet_is_revoked(
         client = await broker.connect()
         await client.call(m.QueueDeclare("tap", exclusive=True))
         with monkeypatch.context() as patch:
-            patch.setattr(LinkRequests, "count_or_purge", lambda *args: 0)
+            patch.setattr(ProxyRequests, "count_or_purge", lambda *args: 0)
             client.send(m.QueueBind("tap", "amq.fanout"))
         await permit(broker, read="^tap$")
         assert "amq.fanout" in (await client.expect(m.ConnectionClose)).reply_text

@@ -35,7 +35,7 @@ def test_replica_is_replaced_when_the_majority_has_a_different_state(
     fences: list[int] = []
     collaborators = {
         "local": SimpleNamespace(me=SimpleNamespace(id=1)),
-        "peers": SimpleNamespace(links={}),
+        "peers": SimpleNamespace(connections={}),
         "replication": SimpleNamespace(
             multi=SimpleNamespace(has=lambda group: True, status=lambda group: status)
         ),

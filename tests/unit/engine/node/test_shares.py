@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.queue import deduplication
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.session import expiry_and_limits
+from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.listeners import backpressure

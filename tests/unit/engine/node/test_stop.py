@@ -17,10 +17,10 @@ def test_no_task_or_turn_runs_after_stop(tmp_path: Path) -> None:
         node = Node(config, config.nodes[0], asyncio.get_running_loop())
         await node.start()
         await node.stop()
-        with patch.object(node.queues, "flush_links") as flush_links:
+        with patch.object(node.queues, "flush_proxies") as flush_proxies:
             node.scheduler.wake()
             await asyncio.sleep(0)
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        flush_links.assert_not_called()
+        flush_proxies.assert_not_called()
 
     asyncio.run(run())

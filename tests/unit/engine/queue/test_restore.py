@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.queue.restore import (
 )
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 
 ORIGIN = 1 << 63
 ROUTE = b"\x00\x01q"

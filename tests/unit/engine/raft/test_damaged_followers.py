@@ -26,7 +26,7 @@ def restart_damaged(cluster: Cluster, node: int, is_empty: bool = False) -> None
     else:
         cluster.restart(node)
     cluster[node].multi.mark_damaged()
-    cluster[1].multi.link_up(node, cluster[node].boot, cluster.now)
+    cluster[1].multi.connection_up(node, cluster[node].boot, cluster.now)
 
 
 def assert_recovers(cluster: Cluster) -> None:

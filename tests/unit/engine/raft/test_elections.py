@@ -71,7 +71,7 @@ def test_pre_vote_is_denied_to_a_candidate_with_a_shorter_log() -> None:
     cluster.isolate(3)
     cluster[1].multi.propose(1, b"x")
     cluster.settle()
-    cluster[2].multi.link_down(1, cluster.now)
+    cluster[2].multi.connection_down(1, cluster.now)
     cluster[2].multi.receive(3, PreVote(1, 9, 1, 1), cluster.now)
     cluster[2].turn(cluster.now)
     assert (3, PreVoteResponse(1, 1, False)) in cluster[2].out
@@ -106,7 +106,7 @@ def test_link_down_triggers_an_early_election() -> None:
     cluster.run(0.2)
     cluster.isolate(1)
     for node in (2, 3):
-        cluster[node].multi.link_down(1, cluster.now)
+        cluster[node].multi.connection_down(1, cluster.now)
     cluster.run(0.2)
     assert cluster[2].multi.is_leader(1) or cluster[3].multi.is_leader(1)
 
@@ -169,7 +169,7 @@ def test_new_boot_id_of_leader_clears_the_known_leader() -> None:
     cluster.elect(1)
     cluster.run(0.2)
     cluster.restart(1)
-    cluster[2].multi.link_up(1, cluster[1].boot, cluster.now)
+    cluster[2].multi.connection_up(1, cluster[1].boot, cluster.now)
     assert cluster[2].multi.leader_of(1) is None
 
 

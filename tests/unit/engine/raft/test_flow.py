@@ -53,11 +53,11 @@ def test_a_slow_follower_gets_a_snapshot_once() -> None:
     cluster.run(0.2)
     compact(cluster[1], 20, 5)
     for member in (cluster[1], cluster[3]):
-        member.multi.link_down(4 - member.id, cluster.now)
+        member.multi.connection_down(4 - member.id, cluster.now)
     cluster[1].ready.clear()
     cluster.blocked_links = set()
     for member in (cluster[1], cluster[3]):
-        member.multi.link_up(4 - member.id, cluster[4 - member.id].boot, cluster.now)
+        member.multi.connection_up(4 - member.id, cluster[4 - member.id].boot, cluster.now)
     cluster.settle()
     while not any(ready.installed for ready in cluster[3].ready):
         cluster[3].hold_disk = True
@@ -74,10 +74,10 @@ def test_in_flight_entries_are_resent_after_a_link_failure() -> None:
     cluster[1].multi.propose(1, LARGE_PAYLOAD)
     cluster.settle()
     for node, peer in ((1, 3), (3, 1)):
-        cluster[node].multi.link_down(peer, cluster.now)
+        cluster[node].multi.connection_down(peer, cluster.now)
     cluster.blocked_links = set()
     for node, peer in ((1, 3), (3, 1)):
-        cluster[node].multi.link_up(peer, cluster[peer].boot, cluster.now)
+        cluster[node].multi.connection_up(peer, cluster[peer].boot, cluster.now)
     cluster.settle()
     cluster.run(0.1)
     assert cluster[3].payloads() == [LARGE_PAYLOAD]
@@ -125,8 +125,8 @@ def test_returning_follower_catches_up_in_bounded_batches() -> None:
     member = cluster.restart(3)
     cluster.blocked_links = set()
     cluster[1].ready.clear()
-    cluster[1].multi.link_up(3, member.boot, cluster.now)
-    member.multi.link_up(1, cluster[1].boot, cluster.now)
+    cluster[1].multi.connection_up(3, member.boot, cluster.now)
+    member.multi.connection_up(1, cluster[1].boot, cluster.now)
     cluster.run(1.0)
     assert all(len(member.payloads(group)) == 10 for group in groups)
     assert set(send_counts(cluster[1], 3).values()) == {1}

@@ -25,9 +25,9 @@ def isolated_member(settings: Settings) -> Member:
 
 
 def tick(member: Member, now: float) -> None:
-    """Advance the member's clock with both peer links up."""
+    """Advance the member's clock with both peer connections up."""
     for peer in (2, 3):
-        member.multi.link_up(peer, 1000 + peer, now)
+        member.multi.connection_up(peer, 1000 + peer, now)
     member.multi.tick(now)
 
 

@@ -164,7 +164,7 @@ def test_deposed_leader_neither_repairs_nor_commits_with_a_restored_disk(is_idle
     cluster.members[1], cluster[2].disk = suspended, old_disk
     cluster.isolate(3)
     cluster.restart(2).multi.mark_damaged()
-    suspended.multi.link_up(2, cluster[2].boot, cluster.now)
+    suspended.multi.connection_up(2, cluster[2].boot, cluster.now)
     if not is_idle:
         suspended.multi.propose(1, b"lost")
     cluster.run(5)

@@ -104,7 +104,7 @@ def test_entry_from_earlier_term_commits_only_with_a_current_term_entry() -> Non
     member = cluster.restart(1)
     cluster.blocked_links = set()
     for other in (2, 3):
-        cluster[other].multi.link_down(1, cluster.now)
+        cluster[other].multi.connection_down(1, cluster.now)
     member.multi.campaign(1, cluster.now)
     while not member.multi.is_leader(1):
         cluster.step()

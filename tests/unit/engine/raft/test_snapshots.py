@@ -23,7 +23,7 @@ def test_lagging_follower_gets_the_snapshot_in_chunks() -> None:
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
-    cluster[3].multi.link_down(1, cluster.now)
+    cluster[3].multi.connection_down(1, cluster.now)
     for number in range(40):
         cluster[1].multi.propose(1, b"%d" % number * 10)
     cluster.settle()
@@ -50,7 +50,7 @@ def test_follower_lost_during_snapshot_transfer_does_not_pin_the_log(lost: str) 
     cluster.elect(1)
     cluster.run(0.2)
     cluster.isolate(3)
-    cluster[3].multi.link_down(1, cluster.now)
+    cluster[3].multi.connection_down(1, cluster.now)
     for number in range(60):
         cluster[1].multi.propose(1, b"%03d" % number * 10)
     cluster.settle()
@@ -64,7 +64,7 @@ def test_follower_lost_during_snapshot_transfer_does_not_pin_the_log(lost: str) 
     assert (cluster[1].multi.pinned_index(1) or 0) >= 30
     if lost == "its process ends":
         cluster.isolate(3)
-        cluster[1].multi.link_down(3, cluster.now)
+        cluster[1].multi.connection_down(3, cluster.now)
     else:
         cluster.run(settings.snapshot_stall_timeout)
     assert cluster[1].multi.pinned_index(1) is None
@@ -73,7 +73,7 @@ def test_follower_lost_during_snapshot_transfer_does_not_pin_the_log(lost: str) 
     compact(cluster[1], 60, 61)
     cluster.blocked_links = set()
     cluster[3].hold_disk = False
-    cluster[1].multi.link_up(3, cluster[3].boot, cluster.now)
+    cluster[1].multi.connection_up(3, cluster[3].boot, cluster.now)
     cluster.run(3.0)
     assert cluster[3].multi.status(1).applied == cluster[1].multi.status(1).applied
 
@@ -168,7 +168,7 @@ def test_damaged_member_abstains_until_it_is_repaired() -> None:
     cluster.run(3.0)
     assert member.multi.status(1).term == 1
     cluster.blocked_links = set()
-    cluster[1].multi.link_up(3, member.boot, cluster.now)
+    cluster[1].multi.connection_up(3, member.boot, cluster.now)
     cluster.run(1.0)
     assert not member.multi.status(1).damaged
     assert [group for ready in member.ready for group in ready.repaired] == [1]
@@ -188,7 +188,7 @@ def test_member_that_lost_its_initial_snapshot_gets_it_from_the_leader() -> None
     store = cluster[3].disk.durable[1]
     store.snapshot, store.damaged = None, 1
     member = cluster.restart(3)
-    cluster[1].multi.link_up(3, member.boot, cluster.now)
+    cluster[1].multi.connection_up(3, member.boot, cluster.now)
     cluster.run(1.0)
     assert [s.state for ready in member.ready for s in ready.installed] == [b"founded"]
     assert member.payloads() == cluster[1].payloads()
@@ -220,7 +220,7 @@ def test_wiped_idle_member_is_repaired_despite_a_duplicate_snapshot_ack() -> Non
     applied = cluster[1].multi.status(1).applied
     compact(cluster[1], applied, applied + 1)
     cluster.isolate(3)
-    cluster[1].multi.link_down(3, cluster.now)
+    cluster[1].multi.connection_down(3, cluster.now)
     member = cluster.members[3] = Member(3, boot=2003)
     member.multi.add_group(empty_image(1)._replace(damaged=1), Membership((1, 2, 3)))
     receive = cluster[1].multi.receive
@@ -232,7 +232,7 @@ def test_wiped_idle_member_is_repaired_despite_a_duplicate_snapshot_ack() -> Non
 
     cluster[1].multi.receive = receive_twice  # type: ignore[method-assign]
     cluster.blocked_links = set()
-    cluster[1].multi.link_up(3, member.boot, cluster.now)
+    cluster[1].multi.connection_up(3, member.boot, cluster.now)
     cluster.run(3.0)
     assert any(ready.installed for ready in member.ready)
     assert not member.multi.status(1).damaged

@@ -84,7 +84,7 @@ def test_spare_follower_is_needed_as_soon_as_the_other_disconnects() -> None:
     propose(cluster)
     needed = next(node for node, lag in lags(cluster).items() if not lag)
     cluster.isolate(needed)
-    cluster[1].multi.link_down(needed, cluster.now)
+    cluster[1].multi.connection_down(needed, cluster.now)
     propose(cluster)
     assert uncommitted_count(cluster) == 0
 
@@ -104,7 +104,7 @@ def test_campaign_of_the_spare_follower_makes_the_other_one_campaign() -> None:
     needed, spare = sorted(lags(cluster), key=lags(cluster).__getitem__)
     cluster.isolate(1)
     for node in (needed, spare):
-        cluster[node].multi.link_down(1, cluster.now)
+        cluster[node].multi.connection_down(1, cluster.now)
     cluster[spare].multi.campaign(1, cluster.now)
     cluster.settle()
     assert cluster[needed].payloads() == [b"x"] * 4
@@ -124,7 +124,7 @@ def test_campaigns_after_rejected_pre_votes_respect_the_election_limit() -> None
     cluster.isolate(1)
     needed.hold_disk = True  # Its elections cannot finish.
     for node in (2, 3):
-        cluster[node].multi.link_down(1, cluster.now)
+        cluster[node].multi.connection_down(1, cluster.now)
     for _ in range(20):  # No election times out this early, so none gives up its slot.
         tick(cluster)
         assert sum(needed.multi.status(group).role is not Role.FOLLOWER for group in groups) <= limit

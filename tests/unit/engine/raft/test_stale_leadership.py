@@ -62,8 +62,8 @@ def test_pause_is_recorded_even_when_count_is_read_later() -> None:
 def test_brief_link_outage_counts_as_one_doubt() -> None:
     cluster = cluster_with_stable_leader()
     before = doubt_count(cluster)
-    cluster[1].multi.link_down(2, cluster.now)
-    cluster[1].multi.link_up(2, cluster[2].boot, cluster.now)
+    cluster[1].multi.connection_down(2, cluster.now)
+    cluster[1].multi.connection_up(2, cluster[2].boot, cluster.now)
     assert doubt_count(cluster) == before + 1
 
 
@@ -79,7 +79,7 @@ def test_commit_notice_from_a_failed_leader_does_not_prevent_an_election() -> No
     cluster = cluster_with_stable_leader()
     cluster.isolate(1)
     for node in (2, 3):
-        cluster[node].multi.link_down(1, cluster.now)
+        cluster[node].multi.connection_down(1, cluster.now)
         cluster[node].multi.receive(1, CommitNotice(1, 5, 1), cluster.now)
     cluster.run(2)
     assert any(cluster[node].multi.is_leader(1) for node in (2, 3))

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.amqp.table import MAX_DEPTH, Timestamp
 from brokers.embedded.engine.core.client import Target
 from brokers.embedded.engine.core.metadata import commands, snapshot
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.node.listeners.firehose import (
     TRACE_EXCHANGE,
     Firehose,
@@ -80,9 +80,9 @@ def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None
     client.ok(m.QueueBind(queue="copies", exchange=TRACE_EXCHANGE, routing_key="#"))
     added: list[tuple[str, str]] = []
 
-    def link(info: QueueInfo) -> QueueLink:
+    def proxy(info: QueueInfo) -> QueueProxy:
         return cast(
-            QueueLink,
+            QueueProxy,
             SimpleNamespace(
                 is_congested=False,
                 publishes=SimpleNamespace(
@@ -91,7 +91,7 @@ def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None
             ),
         )
 
-    firehose = Firehose("node1", cluster.metadata, link)
+    firehose = Firehose("node1", cluster.metadata, proxy)
     connection = SimpleNamespace(vhost="/", peer="here", user="guest")
     channel = cast(Channel, SimpleNamespace(connection=connection, number=1))
     consumer = cast(Consumer, SimpleNamespace(channel=channel, queue=SimpleNamespace(name="q")))

@@ -105,7 +105,7 @@ _keys = st.sampled_from(["k", "k.l", "*.l", "#", ""])
 @given(
     types=st.lists(st.sampled_from(["direct", "fanout", "topic", "headers"]), min_size=3, max_size=3),
     alternates=st.dictionaries(_names, _names, max_size=2),
-    links=st.lists(st.tuples(_names, _names, _keys), max_size=6),
+    proxies=st.lists(st.tuples(_names, _names, _keys), max_size=6),
     binds=st.lists(st.tuples(_names, st.sampled_from(["q1", "q2"]), _keys), max_size=6),
     key=st.sampled_from(["k", "k.l", "other"]),
     headers=st.sampled_from([{}, {"n": 1}]),
@@ -113,7 +113,7 @@ _keys = st.sampled_from(["k", "k.l", "*.l", "#", ""])
 def test_trace_reaches_same_queues_as_routing(
     types: list[str],
     alternates: dict[str, str],
-    links: list[tuple[str, str, str]],
+    proxies: list[tuple[str, str, str]],
     binds: list[tuple[str, str, str]],
     key: str,
     headers: dict[str, object],
@@ -124,7 +124,7 @@ def test_trace_reaches_same_queues_as_routing(
     for name, type_ in zip("abc", types, strict=True):
         arguments = {"alternate-exchange": alternates[name]} if name in alternates else {}
         declare_exchange(client, name, type_, **arguments)
-    for source, destination, binding_key in links:
+    for source, destination, binding_key in proxies:
         bind_exchange(client, source, destination, binding_key)
     for source, queue, binding_key in binds:
         bind(client, source, queue, binding_key, n=1)

@@ -94,13 +94,13 @@ class AnnounceHost(Command[None]):
     host: str
 
 
-class LinkedHosts(TypedDict):
+class ConnectedHosts(TypedDict):
     hosts: Mapping[str, str]
 
 
-@declare("linked_hosts", "read", "called node")
-class GetLinkedHosts(Command[LinkedHosts]):
-    """Return the hosts of the nodes that the called node has a link to, by node ID."""
+@declare("connected_hosts", "read", "called node")
+class GetConnectedHosts(Command[ConnectedHosts]):
+    """Return the hosts of the nodes that the called node has a connection to, by node ID."""
 
 
 class ConsoleHost(TypedDict):

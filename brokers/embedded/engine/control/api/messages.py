@@ -24,7 +24,7 @@ from brokers.embedded.engine.control.message_rows import (
     DeadLetterQueue,
     DeadLetterSummary,
     Message,
-    Recipient,
+    Receiver,
     Replay,
     TailBatch,
     TimelineBucket,
@@ -125,7 +125,7 @@ class Browse(Selection[Browsed]):
 
 
 @declare("deliveries_here", "read", "called node")
-class DeliveriesHere(Command[list[tuple[float, int, Recipient]]]):
+class DeliveriesHere(Command[list[tuple[float, int, Receiver]]]):
     """Return (seconds since delivery, position, consumer) for the given messages that the node's clients hold."""
 
     group: int

@@ -148,7 +148,7 @@ class Survivor(NamedTuple):
 class Survivors(TypedDict):
     boot: str
     current: bool
-    linked: list[int]
+    connected: list[int]
     nodes: dict[str, int]
     queues: list[tuple[int, str, str]]
     survivors: list[Survivor]
@@ -164,7 +164,7 @@ class ListSurvivors(Command[Survivors]):
 
 @declare("declare_lost", "write", "called node")
 class DeclareLost(Command[None]):
-    """Store ``report``, and refuse links to the ``lost`` nodes (IDs by name) from the next start on."""
+    """Store ``report``, and refuse connections to the ``lost`` nodes (IDs by name) from the next start on."""
 
     lost: Mapping[str, Positive]
     report: Table

@@ -102,16 +102,16 @@ def decode_body(header: bytes, body: bytes) -> SearchableBody:
     return SearchableBody(data, None if is_complete else SearchGap.TOO_LARGE)
 
 
-def decoding_hints(data: bytes) -> set[bytes]:
+def find_encoding_markers(data: bytes) -> set[bytes]:
     """Return lowercase byte strings that mark the messages in ``data`` (raw log bytes) that need decoding.
 
     The stored bytes of these messages do not contain the search terms, so a prefilter must not skip them.
     """
-    hints = {raw for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
-    hints.update(COMPRESSION_MAGIC.findall(data))
+    markers = {raw for raw in set(_DECLARATION.findall(data)) if _parse(raw) is not None}
+    markers.update(COMPRESSION_MAGIC.findall(data))
     if _COMPRESSION_HEADER in data:
-        hints.add(_COMPRESSION_HEADER)
-    return {hint.lower() for hint in hints}
+        markers.add(_COMPRESSION_HEADER)
+    return {marker.lower() for marker in markers}
 
 
 def _declaration_of(header: bytes) -> _Declaration | None:

@@ -1,7 +1,7 @@
 """Constructors and serialization for the commands of the metadata Raft group.
 
 A command is a JSON object in which ``op`` names the operation and ``id`` identifies the request (see
-``sessions.py``). The constructors return commands without an ID; the proposing node adds it. The function in
+``result_cache.py``). The constructors return commands without an ID; the proposing node adds it. The function in
 ``changes/`` that applies a command documents its effect.
 """
 

@@ -42,7 +42,7 @@ from brokers.embedded.engine.core.metadata.events import (
 from brokers.embedded.engine.core.metadata.mqtt import Session, Will
 from brokers.embedded.engine.core.metadata.parameters import Parameter, Parameters
 from brokers.embedded.engine.core.metadata.policies import Policy
-from brokers.embedded.engine.core.metadata.sessions import Sessions
+from brokers.embedded.engine.core.metadata.result_cache import ResultCache
 from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import (
@@ -84,7 +84,7 @@ def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
         "nodes": [_field_values(node) for node in state.nodes.values()],
         "automatic_balance": state.automatic_balance,
         "archive": state.archive,
-        "sessions": state.sessions.to_json(),
+        "sessions": state.result_cache.to_json(),
         "closed_connections": list(state.closed_connections),
         "user_limits": state.user_limits,
         "default_vhost": state.default_vhost,
@@ -196,7 +196,7 @@ def _load(value: dict[str, Any]) -> MetadataState:
     state.nodes = {node[0]: NodeInfo(*node) for node in value["nodes"]}
     state.automatic_balance = value["automatic_balance"]
     state.archive = value.get("archive", {})
-    state.sessions = Sessions.from_json(value["sessions"])
+    state.result_cache = ResultCache.from_json(value["sessions"])
     state.closed_connections = dict.fromkeys(value["closed_connections"])
     state.relocated_groups = set(value["relocated_groups"])
     state.site = state.site.with_changes(value.get("site", {}))

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.metadata.events import (
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.metadata.placement import FaultDomain
-from brokers.embedded.engine.core.metadata.sessions import Sessions
+from brokers.embedded.engine.core.metadata.result_cache import ResultCache
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, Site
 from brokers.embedded.engine.core.metadata.topology import (
     CONSOLE_VHOST,
@@ -73,7 +73,7 @@ class MetadataState:
         """Whether queue leaders are rebalanced automatically."""
         self.archive: dict[str, object] = {}
         """The continuous archive's ``config`` and ``writer``. They belong to this site."""
-        self.sessions = Sessions()
+        self.result_cache = ResultCache()
         self.closed_connections: dict[str, None] = {}
         self.relocated_groups: set[int] = set()
         """Groups whose replica set has changed since they were created."""

@@ -37,7 +37,7 @@ from brokers.embedded.engine.core.metadata.events import (
     NodeRemoved,
 )
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
-from brokers.embedded.engine.core.metadata.sessions import CachedResult, StaleCommand
+from brokers.embedded.engine.core.metadata.result_cache import CachedResult, StaleCommand
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission
 
@@ -86,7 +86,9 @@ class Metadata:
         try:
             request_id = _parse_request_id(command)
             cached = (
-                None if request_id is None else self.state.sessions.find(request_id.boot, request_id.serial)
+                None
+                if request_id is None
+                else self.state.result_cache.find(request_id.boot, request_id.serial)
             )
         except StaleCommand as stale:
             return Result(errors.internal_error(str(stale)), is_duplicate=True)
@@ -97,7 +99,7 @@ class Metadata:
         self.state.sender_boot = 0 if request_id is None else request_id.boot
         result = self._apply_change(change, command)
         if request_id is not None:
-            self.state.sessions.record(
+            self.state.result_cache.record(
                 request_id.boot, request_id.serial, _to_cached_result(result), request_id.low
             )
         if any(

@@ -39,7 +39,7 @@ class ConsumerState:
     identity: bytes = b""
     address: bytes = b""
     """The name of the only recipient whose messages the consumer gets (see ``recipients``), or empty."""
-    recipient: tuple[int, bytes] = field(init=False)
+    receiver: tuple[int, bytes] = field(init=False)
     """The consumer's node ID and encoded identity, as recorded for message traces."""
     byte_credit: int = WINDOW_BYTES
     """Bytes that the consumer may still be sent. Replenished as its socket drains."""
@@ -57,7 +57,7 @@ class ConsumerState:
     """The consumer's contribution to ``Consumers.total_credit``."""
 
     def __post_init__(self) -> None:
-        self.recipient = (self.key[0], self.identity)
+        self.receiver = (self.key[0], self.identity)
 
 
 class Consumers:

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.queue.consumers import ConsumerKey, Consumers,
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
 from brokers.embedded.engine.core.queue.groups import GroupScheduler
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
-from brokers.embedded.engine.core.queue.journal import Recipient
+from brokers.embedded.engine.core.queue.journal import Receiver
 from brokers.embedded.engine.core.queue.ready import ReadyMessages, ReadyRun
 from brokers.embedded.engine.core.queue.recipients import Recipients
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -173,12 +173,12 @@ class Dispatcher:
         next_run = self._ready.next(self.state.next_position)
         return max(self._ready.sent, next_run.first if next_run is not None else 0)
 
-    def find_holder(self, position: int) -> Recipient | None:
+    def find_holder(self, position: int) -> Receiver | None:
         """Return the consumer that holds the message at ``position``, or None."""
         if position not in self.held:
             return None
         return next(
-            (consumer.recipient for consumer in self.attached.values() if position in consumer.unsettled),
+            (consumer.receiver for consumer in self.attached.values() if position in consumer.unsettled),
             None,
         )
 

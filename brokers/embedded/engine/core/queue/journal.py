@@ -21,11 +21,11 @@ _node = Struct(">HH")
 _record = Struct(">BHHQII")
 
 UNKNOWN: Final = 0xFFFF
-"""As ``recipient``: no consumer, or an unknown one.
+"""As ``receiver``: no consumer, or an unknown one.
 
 As ``age_ms``: an unknown time before the journal's timestamp.
 """
-MAX_RECIPIENTS: Final = 512
+MAX_RECEIVERS: Final = 512
 """Maximum number of consumers in one log entry of delivery history (journal entry)."""
 MAX_RECORDS: Final = 4096
 """Maximum number of event records in one log entry of delivery history (journal entry)."""
@@ -71,19 +71,19 @@ EVENT_BY_OUTCOME: Final[Mapping[SettleOutcome, MessageEvent]] = {
     SettleOutcome.LIMIT: MessageEvent.DELIVERY_LIMIT,
 }
 
-Recipient = tuple[int, bytes]
-"""The consumer's node ID and its identity (see ``session.recorder.encode_identity``)."""
+Receiver = tuple[int, bytes]
+"""The consumer's node ID and its identity (see ``queue_protocol.recorder.encode_identity``)."""
 
 
 class JournalRecord(NamedTuple):
     """A trace event, such as an ack, shared by ``size`` messages: every ``stride``-th from position ``first``.
 
-    ``recipient`` indexes the journal's recipient table, or is ``UNKNOWN``. ``age_ms`` is relative to the
+    ``receiver`` indexes the journal's receiver table, or is ``UNKNOWN``. ``age_ms`` is relative to the
     journal's timestamp.
     """
 
     event: MessageEvent
-    recipient: int
+    receiver: int
     age_ms: int
     first: int
     size: int
@@ -115,7 +115,7 @@ class Journal:
     low: int
     high: int
     missed: int
-    recipients: Sequence[Recipient]
+    receivers: Sequence[Receiver]
     records: Sequence[JournalRecord]
 
     def event_time(self, record: JournalRecord) -> int:
@@ -138,11 +138,11 @@ def encode_journal(journal: Journal) -> bytes:
             journal.low,
             journal.high,
             journal.missed,
-            len(journal.recipients),
+            len(journal.receivers),
             len(journal.records),
         )
     ]
-    for node, identity in journal.recipients:
+    for node, identity in journal.receivers:
         parts += (_node.pack(node, len(identity)), identity)
     parts += [_record.pack(*record) for record in journal.records]
     return b"".join(parts)
@@ -157,15 +157,15 @@ def journal_run(payload: bytes) -> Run:
 def decode_journal(payload: bytes) -> Journal:
     """Decode a delivery journal entry. Raise ``ValueError`` if it is truncated or contains an unknown event."""
     try:
-        kind, stamp, previous, low, high, missed, recipients, records = _head.unpack_from(payload)
+        kind, stamp, previous, low, high, missed, receivers, records = _head.unpack_from(payload)
         if kind != JOURNAL:
             raise ValueError(
                 f"cannot decode a queue's Raft log entry of kind {kind}: it is not a journal entry (kind "
                 f"{JOURNAL}, which records consumer activity)"
             )
         offset = _head.size
-        table: list[Recipient] = []
-        for _ in range(recipients):
+        table: list[Receiver] = []
+        for _ in range(receivers):
             node, size = _node.unpack_from(payload, offset)
             offset += _node.size
             table.append((node, payload[offset : offset + size]))

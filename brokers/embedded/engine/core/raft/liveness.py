@@ -111,9 +111,9 @@ class Liveness:
                 del peer.commit_updates[group_id]
             else:
                 commits.append((group_id, group.term, follower_commit))
-        is_link_punctual = peer.ack_interval < _MAX_ACK_INTERVAL_FRACTION * context.settings.short_timeout
+        is_peer_punctual = peer.ack_interval < _MAX_ACK_INTERVAL_FRACTION * context.settings.short_timeout
         seq = peer.record_heartbeat(
-            context.now, commits, allows_short_timeout=self._has_timely_ticks and is_link_punctual
+            context.now, commits, allows_short_timeout=self._has_timely_ticks and is_peer_punctual
         )
         context.send(peer.node, Heartbeat(context.boot, seq, peer.led_by_us.digest, commits))
 
@@ -168,7 +168,7 @@ class Liveness:
 
     # Connections and restarts.
 
-    def link_up(self, node: int, boot: int) -> None:
+    def connection_up(self, node: int, boot: int) -> None:
         """Handle a new connection to ``node``."""
         peer = self._context.peer(node)
         if peer.boot == boot:
@@ -179,7 +179,7 @@ class Liveness:
         self._request_claims(peer)
         peer.lease_until = self._context.now + _LEASE_FRACTION * self._context.settings.short_timeout
 
-    def link_down(self, node: int) -> None:
+    def connection_down(self, node: int) -> None:
         """Handle a closed connection to ``node``."""
         peer = self._context.peer(node)
         peer.reachable = False

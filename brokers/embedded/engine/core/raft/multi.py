@@ -332,15 +332,15 @@ class MultiRaft:
                 self._groups[group_id].end_transfer()
         self._elections.run()
 
-    def link_up(self, peer: int, boot: int, now: float) -> None:
+    def connection_up(self, peer: int, boot: int, now: float) -> None:
         """Handle a new connection to ``peer``, whose current process is ``boot``."""
         self._context.now = now
-        self._liveness.link_up(peer, boot)
+        self._liveness.connection_up(peer, boot)
 
-    def link_down(self, peer: int, now: float) -> None:
+    def connection_down(self, peer: int, now: float) -> None:
         """Handle a closed connection. The peer has probably failed, so the groups that it led elect new leaders."""
         self._context.now = now
-        self._liveness.link_down(peer)
+        self._liveness.connection_down(peer)
 
     def mark_damaged(self) -> None:
         """Stop all groups from voting and leading until repaired, because this node has lost acknowledged data."""

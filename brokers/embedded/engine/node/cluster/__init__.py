@@ -1,1 +1,1 @@
-"""Cluster components of a node: peer links, replication, membership and recovery."""
+"""Cluster components of a node: peer connections, replication, membership and recovery."""

@@ -12,7 +12,7 @@ from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.membership import Memberships
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
 from brokers.embedded.engine.node.cluster.snapshots import Snapshots
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.event_exchange import event_exchange
 from brokers.embedded.engine.node.listeners.firehose import trace_exchange
 from brokers.embedded.engine.node.queues.lifecycle import QueueLifecycle
@@ -26,8 +26,8 @@ class Applier:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         service: MetadataService,
         snapshots: Snapshots,
         memberships: Memberships,

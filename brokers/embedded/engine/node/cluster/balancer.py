@@ -18,7 +18,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
 MOVES_PER_ROUND = 10
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 class Balancer:
     """Plans leadership transfers. Every node can plan, but only the metadata leader executes automatically."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, disks: SlowDiskDetector) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues, disks: SlowDiskDetector) -> None:
         self._metadata = cluster.metadata
         self._scheduler = cluster.scheduler
         self._directory = cluster.directory

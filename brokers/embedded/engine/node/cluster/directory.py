@@ -8,7 +8,7 @@ from brokers.embedded.engine.node.local_node import LocalNode
 
 
 class ClusterDirectory:
-    """Looks up node names, queue names and reachable nodes in the metadata and the peer links."""
+    """Looks up node names, queue names and reachable nodes in the metadata and the peer connections."""
 
     def __init__(self, metadata: Metadata, local: LocalNode, peers: Peers) -> None:
         self._metadata = metadata
@@ -19,7 +19,7 @@ class ClusterDirectory:
 
     def live_nodes(self) -> list[int]:
         """Return the IDs of this node and of all connected peers, in ascending order."""
-        return sorted((self._local.me.id, *self._peers.links))
+        return sorted((self._local.me.id, *self._peers.connections))
 
     def node_name(self, node: int) -> str:
         info = self._metadata.state.nodes.get(node)

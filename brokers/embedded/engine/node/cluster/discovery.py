@@ -39,12 +39,12 @@ class DiscoveryApi(Api):
         # The metadata is empty or outdated until a leader has confirmed the log.
         nodes = {
             node.id: KnownNode(
-                node.id, node.name, node.host, node.certificate, False, self._linked_boot(node.id)
+                node.id, node.name, node.host, node.certificate, False, self._connected_boot(node.id)
             )
             for node in config.nodes
         }
         for info in state.nodes.values():
-            certificate, boot = info.addresses.get("certificate", ""), self._linked_boot(info.id)
+            certificate, boot = info.addresses.get("certificate", ""), self._connected_boot(info.id)
             nodes[info.id] = KnownNode(info.id, info.name, info.machine, certificate, bool(info.boot), boot)
         next_id = state.next_node if self._local.has_joined else 0
         is_serving = self._local.has_joined and self._lease.is_valid()
@@ -55,11 +55,13 @@ class DiscoveryApi(Api):
             "member": Member(config.host, config.cluster_id, is_serving, tuple(nodes.values()), next_id, ages)
         }
 
-    def _linked_boot(self, node: int) -> int:
+    def _connected_boot(self, node: int) -> int:
         if node == self._local.me.id:
             return self._local.boot
         return (
-            self._peers.links[node].boot if self._peers.seconds_since_contact(node) < SUSPECT_AFTER_S else 0
+            self._peers.connections[node].boot
+            if self._peers.seconds_since_contact(node) < SUSPECT_AFTER_S
+            else 0
         )
 
 

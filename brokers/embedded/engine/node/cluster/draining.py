@@ -12,7 +12,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.raft.types import ChangeRefused, Status
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 MAX_CONCURRENT_TRANSFERS = 100
 STOP_ANNOUNCEMENT_TTL_S = 15.0
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 class Draining:
     """Transfers queue leaderships away from this node if it is drained, or if its replica has failed."""
 
-    def __init__(self, cluster: ClusterLayer, messaging: MessagingLayer) -> None:
+    def __init__(self, cluster: ClusterComponents, messaging: MessagingComponents) -> None:
         self._metadata = cluster.metadata
         self._local = cluster.local
         self._scheduler = cluster.scheduler

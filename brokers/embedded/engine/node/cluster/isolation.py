@@ -15,7 +15,7 @@ from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.client import ClientConnection
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
 
 REFUSE_AFTER_FRACTION = 0.7
 """Pending requests fail after this fraction of the timeout.
@@ -36,7 +36,7 @@ class Isolation:
     node lost, so a node that cannot reach it must close its clients first.
     """
 
-    def __init__(self, cluster: ClusterLayer, connections: Collection[ClientConnection]) -> None:
+    def __init__(self, cluster: ClusterComponents, connections: Collection[ClientConnection]) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers

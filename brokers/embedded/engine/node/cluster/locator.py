@@ -1,12 +1,12 @@
 """Finds the machines whose host has changed. It needs no majority, so all machines can move at once.
 
-While a remote node has no link, this node reads the greeting of the cluster port at that node's stored host, at
+While a remote node is disconnected, this node reads the greeting of the cluster port at that node's stored host, at
 the host that other peers report for it, and at the seeds in ``MQ_PEERS``. TLS shows whose key answers. It also
 announces its own host to the nodes that it finds, because they may be the ones that dial.
 
 A host that is learned in either way is only a hint. A copy of a data directory has the same key, so a move is
 accepted only if the machine answers at the new host and no longer at the old one. The moved node then gets its
-links, and commits its host to the metadata (``Startup.join``).
+connections, and commits its host to the metadata (``Startup.join``).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from brokers.embedded.engine.peer_list import configured_peers
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.machine_keys import TlsContexts
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.local_node import Credentials
 
 MIN_SEARCH_INTERVAL_S: Final = 0.5
@@ -57,7 +57,7 @@ class DiscoveredNode(NamedTuple):
 class PeerLocator(Api):
     """Finds unreachable nodes whose address has changed, and saves their verified hosts in ``cluster.json``."""
 
-    def __init__(self, cluster: ClusterLayer, credentials: Credentials) -> None:
+    def __init__(self, cluster: ClusterComponents, credentials: Credentials) -> None:
         super().__init__(cluster.metadata)
         self._local = cluster.local
         self._credentials = credentials
@@ -71,7 +71,7 @@ class PeerLocator(Api):
 
     async def run(self) -> None:
         """Search for unreachable nodes until canceled. Return at once in a cluster that is only on loopback."""
-        if (tls := self._credentials.links) is None:
+        if (tls := self._credentials.tls) is None:
             return
         async with asyncio.TaskGroup() as self._tasks:
             try:
@@ -95,7 +95,9 @@ class PeerLocator(Api):
         interval_s = MIN_SEARCH_INTERVAL_S
         while True:
             await asyncio.sleep(interval_s)
-            missing = [node for node in self._remote_nodes().values() if node.id not in self._peers.links]
+            missing = [
+                node for node in self._remote_nodes().values() if node.id not in self._peers.connections
+            ]
             if not missing:
                 interval_s = MIN_SEARCH_INTERVAL_S
                 continue
@@ -105,21 +107,21 @@ class PeerLocator(Api):
             targets |= {(seed.host, seed.port or port) for seed in self._seeds for port in ports}
             for host, port in targets:
                 self._start_host_exchange(tls, host, port)
-            for peer in self._peers.links:
+            for peer in self._peers.connections:
                 self._spawn(("ask", peer), partial(self._query_peer_for_hosts, tls, peer, missing))
 
-    async def do_linked_hosts(self, command: api.GetLinkedHosts) -> api.LinkedHosts:
-        return {"hosts": {str(node_id): host for node_id, host in self._peers.linked_hosts().items()}}
+    async def do_connected_hosts(self, command: api.GetConnectedHosts) -> api.ConnectedHosts:
+        return {"hosts": {str(node_id): host for node_id, host in self._peers.connected_hosts().items()}}
 
     async def _query_peer_for_hosts(self, tls: TlsContexts, peer: int, missing: list[NodeConfig]) -> None:
         """Ask ``peer`` at which hosts it reaches the ``missing`` nodes, and contact those hosts.
 
-        The metadata may be outdated, because a node commits its host only once it has a link to the leader.
+        The metadata may be outdated, because a node commits its host only once it has a connection to the leader.
         """
         try:
-            hosts = (await self._calls.call_node(peer, api.GetLinkedHosts()))["hosts"]
+            hosts = (await self._calls.call_node(peer, api.GetConnectedHosts()))["hosts"]
         except ControlError as error:
-            _log.debug("Node %s did not report its links: %s", peer, error)
+            _log.debug("Node %s did not report its connections: %s", peer, error)
             return
         for node in missing:
             if host := hosts.get(str(node.id)):
@@ -131,7 +133,7 @@ class PeerLocator(Api):
     async def _exchange_hosts(self, tls: TlsContexts, host: str, port: int) -> None:
         """Learn the current host of each disconnected node that answers at ``host``, and announce ours to it."""
         for responder in await self._discover_nodes(tls, host, port):
-            if responder.node_id in self._peers.links:
+            if responder.node_id in self._peers.connections:
                 continue
             self._check_reported_host(tls, responder.node_id, responder.host)
             endpoint = Endpoint(
@@ -176,7 +178,7 @@ class PeerLocator(Api):
         node_id, host = command.id, command.host
         if not _is_remote_host(host):
             raise bad_params(f"{host!r:.260} is not a DNS name or IP address that other machines can reach")
-        if (tls := self._credentials.links) is not None:
+        if (tls := self._credentials.tls) is not None:
             self._check_reported_host(tls, node_id, host)
 
     def _check_reported_host(self, tls: TlsContexts, node_id: int, host: str) -> None:
@@ -201,7 +203,7 @@ class PeerLocator(Api):
         )
         if self._remote_nodes().get(node.id) != node:
             return  # The metadata or another hint was faster.
-        if any(answers_at_old_host) or any(self._is_linked_elsewhere(other, host) for other in staying):
+        if any(answers_at_old_host) or any(self._is_connected_elsewhere(other, host) for other in staying):
             self._warn(
                 node,
                 host,
@@ -222,9 +224,9 @@ class PeerLocator(Api):
         responders = await self._discover_nodes(tls, host, node.peer)
         return any(responder.node_id == node.id and responder.host == host for responder in responders)
 
-    def _is_linked_elsewhere(self, node: NodeConfig, host: str) -> bool:
+    def _is_connected_elsewhere(self, node: NodeConfig, host: str) -> bool:
         is_responsive = self._peers.seconds_since_contact(node.id) < SUSPECT_AFTER_S
-        return is_responsive and self._peers.links[node.id].host != host
+        return is_responsive and self._peers.connections[node.id].host != host
 
     async def _record_move(self, node: NodeConfig, moves: dict[int, str]) -> None:
         _log.warning("%s has moved from %s to %s", node.name, node.host, moves[node.id])

@@ -20,11 +20,11 @@ from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.isolation import Isolation
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
 ISOLATION_MARGIN_S = 1.0
-"""A silent node is lost this long after the isolation timeout, counted from the loss of its link. By then it has
+"""A silent node is lost this long after the isolation timeout, counted from its disconnection. By then it has
 closed its clients' connections, so two clients never own the same exclusive queue."""
 
 _log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ def _is_deleted_with_node(vhost: VHost, target: Destination, node: int) -> bool:
 class LostNodes:
     """Tracks how long each peer has been unreachable, and declares it lost after a timeout."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, isolation: Isolation) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues, isolation: Isolation) -> None:
         self._metadata = cluster.metadata
         self._local = cluster.local
         self._scheduler = cluster.scheduler
@@ -86,7 +86,7 @@ class LostNodes:
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     def unreachable(self) -> set[int]:
-        """Return the nodes that have no link but are not yet lost."""
+        """Return the nodes that have no connection but are not yet lost."""
         return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._lost
 
     def is_lost(self, node: int) -> bool:
@@ -95,7 +95,7 @@ class LostNodes:
     def tick(self) -> None:
         now, has_lease = self._scheduler.running_time(), self._lease.is_valid()
         for other in list(self._metadata.state.nodes.values()):
-            if other.id == self._local.me.id or other.id in self._peers.links:
+            if other.id == self._local.me.id or other.id in self._peers.connections:
                 self._absent_since.pop(other.id, None)
                 self._lost.discard(other.id)
             elif not has_lease:

@@ -55,7 +55,7 @@ from brokers.embedded.engine.node_names import name_for_host, numbered_name
 from brokers.environment import MAX_NODES, ZONE_PATTERN
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.local_node import Credentials
 
 INVITATION_TTL_S: Final = 3600.0
@@ -63,14 +63,14 @@ MAX_CLOCK_SKEW_S: Final = 30.0
 """Maximum clock skew of a joining machine."""
 PORT_CHECK_TIMEOUT_S: Final = 3.0
 """Time for the cluster port of a joining machine to accept a connection."""
-FIRST_LINK_TIMEOUT_S: Final = 20.0
+FIRST_CONNECTION_TIMEOUT_S: Final = 20.0
 """Time for a joined node to start and connect, after which a warning is logged."""
 RETRY_DELAY_S: Final = 10.0
 """Delay before a failed replica placement is retried."""
 MEMBERS_KEY: Final = "members"
 """Key of the peer message that lists all nodes."""
 REMOVED_KEY: Final = "removed"
-"""Key of the peer message that notifies a node of its removal, before its link is closed."""
+"""Key of the peer message that notifies a node of its removal, before its connection is closed."""
 
 _log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ _log = logging.getLogger(__name__)
 class Machines(Api):
     """Tracks the machines of the cluster, and handles invitations and joins."""
 
-    def __init__(self, cluster: ClusterLayer, committer: Committer, credentials: Credentials) -> None:
+    def __init__(self, cluster: ClusterComponents, committer: Committer, credentials: Credentials) -> None:
         super().__init__(cluster.metadata)
         self._local = cluster.local
         self._credentials = credentials
@@ -101,8 +101,8 @@ class Machines(Api):
     def on_metadata_current(self) -> None:
         """Start syncing ``cluster.json`` from the metadata, now that this node has caught up with the metadata log.
 
-        Earlier states may be long outdated. Acting on them could close the links to the very peers that have the
-        rest of the log.
+        Earlier states may be long outdated. Acting on them could close the connections to the very peers that
+        have the rest of the log.
         """
         self._is_metadata_current = True
         self.on_nodes_changed()
@@ -131,29 +131,29 @@ class Machines(Api):
             }
             self._leaving = self._still_needed_voters(departed - state.nodes.keys())
             departed -= self._leaving
-            # A machine that has moved needs its links before it can commit its new host.
-            linked = self._peers.linked_hosts()
-            members = [replace(node, host=linked.get(node.id, node.host)) for node in addressable.values()]
+            # A machine that has moved needs its connections before it can commit its new host.
+            connected = self._peers.connected_hosts()
+            members = [replace(node, host=connected.get(node.id, node.host)) for node in addressable.values()]
             removed_hosts = {node.host for node in config.nodes if node.id in departed}
             removed_hosts -= {info.machine for info in state.nodes.values()}
             try:
                 if removed_hosts:
                     await asyncio.to_thread(record_removals, config.folder, removed_hosts)
                 self._local.config = await asyncio.to_thread(
-                    ClusterConfig.sync_members, config.home, members, departed, state.next_node, linked
+                    ClusterConfig.sync_members, config.home, members, departed, state.next_node, connected
                 )
             except Exception:
                 _log.exception(
                     "cannot update cluster.json; after a restart this node may not find all of its peers"
                 )
                 continue
-            for peer in departed & self._peers.links.keys():
+            for peer in departed & self._peers.connections.keys():
                 self._peers.send(peer, JSON, [json.dumps({REMOVED_KEY: peer}).encode()], JSON)
             self._peers.flush()
             self._peers.set_members(
                 other for other in self._local.config.nodes if other.id != self._local.me.id
             )
-            for peer in self._peers.links:
+            for peer in self._peers.connections:
                 self.send_members(peer)
 
     def _still_needed_voters(self, removed: set[int]) -> set[int]:
@@ -166,7 +166,7 @@ class Machines(Api):
 
     def send_members(self, peer: int) -> None:
         """Send the list of all nodes to ``peer``."""
-        if self._credentials.links is not None:
+        if self._credentials.tls is not None:
             members = [asdict(other) for other in self._local.config.nodes]
             self._peers.send(peer, JSON, [json.dumps({MEMBERS_KEY: members}).encode()], JSON)
 
@@ -177,7 +177,7 @@ class Machines(Api):
     def on_members(self, members: list[dict[str, Any]]) -> None:
         """Add the new nodes in a peer's member list.
 
-        A node that joined while this node was down may be the metadata leader by now, so its link must be
+        A node that joined while this node was down may be the metadata leader by now, so its connection must be
         accepted before the metadata can introduce it.
         """
         new_nodes = [
@@ -193,7 +193,7 @@ class Machines(Api):
 
     async def do_invite(self, command: api.Invite) -> api.Invitation:
         me = self._local.me
-        if self._credentials.links is None:
+        if self._credentials.tls is None:
             raise conflict(coded_text(TextCode.LOOPBACK_ONLY))
         if command.report is not None:
             await self._calls.call_all(api.NoteInvitation(command.report))
@@ -226,11 +226,11 @@ class Machines(Api):
 
         See ``auth.SecretLookup``.
         """
-        name, links = hello.get("invitation"), self._credentials.links
+        name, tls = hello.get("invitation"), self._credentials.tls
         if name is None:
             return None
         secret = self._invitation_secret(name)
-        check_presented_certificate(hello, None if links is None else links.own_certificate)
+        check_presented_certificate(hello, None if tls is None else tls.own_certificate)
         return secret
 
     def _invitation_secret(self, name: object) -> bytes:
@@ -290,17 +290,17 @@ class Machines(Api):
         new_node = await self.register_node(applicant, zone, is_named_by_host=is_named_by_host)
         _log.warning("%s joins the cluster from %s", new_node.name, host)
         self._start_placement(new_node.id, departed)
-        self._scheduler.loop.call_later(FIRST_LINK_TIMEOUT_S, self._warn_if_not_linked, new_node)
+        self._scheduler.loop.call_later(FIRST_CONNECTION_TIMEOUT_S, self._warn_if_not_connected, new_node)
         return join_response(self._local.config, self._state, new_node, secret, files)
 
     def _use_invitation(self, name: str) -> None:
         if name != JOIN_SECRET and self._invitations.pop(name, None) is None:
             raise auth_failed("this invitation has just been used; create a new one")
 
-    def _warn_if_not_linked(self, new_node: NodeConfig) -> None:
-        if new_node.id not in self._peers.links:
+    def _warn_if_not_connected(self, new_node: NodeConfig) -> None:
+        if new_node.id not in self._peers.connections:
             _log.warning(
-                "%s has joined but has no link to this node; check that it is running and that %s can "
+                "%s has joined but has no connection to this node; check that it is running and that %s can "
                 "connect to port %s",
                 *(new_node.name, new_node.host, self._local.me.peer),
             )
@@ -418,7 +418,7 @@ class Machines(Api):
     async def _is_running(self, other: int) -> bool:
         """Ping a node.
 
-        An open link is not enough, because it stays open for a short time after a machine is lost.
+        An open connection is not enough, because it stays open for a short time after a machine is lost.
         """
         try:
             await self._calls.call_node(other, api.Ping())

@@ -20,7 +20,7 @@ from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.config import ClusterConfig
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 
@@ -46,7 +46,11 @@ class Memberships:
     """Drives the membership changes of the groups that this node leads. A new leader rechecks its group."""
 
     def __init__(
-        self, cluster: ClusterLayer, service: MetadataService, queues: Queues, replica_store: ReplicaStore
+        self,
+        cluster: ClusterComponents,
+        service: MetadataService,
+        queues: Queues,
+        replica_store: ReplicaStore,
     ) -> None:
         self._metadata = cluster.metadata
         self._local = cluster.local
@@ -188,19 +192,26 @@ class Memberships:
     def _add_nodes(self) -> None:
         """Add this machine's new nodes to the metadata.
 
-        Other machines neither know them nor link to them yet, so a node on the same machine must do it.
+        Other machines neither know them nor connection to them yet, so a node on the same machine must do it.
         """
         state = self._metadata.state
         for node in self._local.config.local_nodes:
-            if node.id >= state.next_node and node.id in self._peers.links:
+            if node.id >= state.next_node and node.id in self._peers.connections:
                 self._submit(commands.add_node(node.name, node.addresses, node.id))
                 return
 
     def _common_format(self) -> int:
         """Return the newest wire and log format version that all nodes support, or 0 if one is down."""
         state = self._metadata.state
-        links = [self._peers.links.get(other) for other in state.nodes if other != self._local.me.id]
-        return min([NEWEST_FORMAT, *(link.newest_format if link is not None else 0 for link in links)])
+        connections = [
+            self._peers.connections.get(other) for other in state.nodes if other != self._local.me.id
+        ]
+        return min(
+            [
+                NEWEST_FORMAT,
+                *(connection.newest_format if connection is not None else 0 for connection in connections),
+            ]
+        )
 
     def _raise_format(self) -> None:
         """Raise the cluster's wire and log format version once all nodes are connected and support a newer one.

@@ -6,7 +6,7 @@ from brokers.embedded.engine.core.lease import MAX_TRANSIT_S, LogStatus
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.peers import COMMAND
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.layers import ClusterLayer
+from brokers.embedded.engine.node.layers import ClusterComponents
 
 CLOCK_BYTES = 8
 """Size of the clock reading in front of a ``COMMAND`` frame."""
@@ -15,7 +15,7 @@ CLOCK_BYTES = 8
 class MetadataForwarder:
     """Sends commands to the leader and, on the leader, proposes the commands of peers."""
 
-    def __init__(self, cluster: ClusterLayer) -> None:
+    def __init__(self, cluster: ClusterComponents) -> None:
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers
         self._replication = cluster.replication

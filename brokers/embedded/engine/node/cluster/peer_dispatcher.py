@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder
-from brokers.embedded.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, RAFT, REPLY, SESSION
-from brokers.embedded.engine.node.layers import ClusterLayer
+from brokers.embedded.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, QUEUE, RAFT, REPLY
+from brokers.embedded.engine.node.layers import ClusterComponents
 from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.queues.manager import Queues
 
@@ -17,7 +17,7 @@ class PeerDispatcher:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         queues: Queues,
         machines: Machines,
         replies: DirectReplies,
@@ -39,14 +39,14 @@ class PeerDispatcher:
 
     def on_peer_up(self, node: int, boot: int) -> None:
         self._lease.peer_up(node)
-        self._replication.multi.link_up(node, boot, self._scheduler.now())
+        self._replication.multi.connection_up(node, boot, self._scheduler.now())
         self._queues.peer_up(node)
         self._machines.send_members(node)
         self._scheduler.wake()
 
     def on_peer_down(self, node: int) -> None:
-        self._replication.multi.link_down(node, self._scheduler.now())
-        self._queues.peer_down(node, is_rerouted=node in self._peers.links)
+        self._replication.multi.connection_down(node, self._scheduler.now())
+        self._queues.peer_down(node, is_rerouted=node in self._peers.connections)
         self._lease.peer_down(node)
         self._calls.peer_down(node)
         self._scheduler.wake()
@@ -54,7 +54,7 @@ class PeerDispatcher:
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         try:
             self._directory.last_frame_at[node] = self._scheduler.now()
-            if channel in (SESSION, DELIVERY):
+            if channel in (QUEUE, DELIVERY):
                 self._queues.receive(node, frame, rest)
             elif channel == RAFT:
                 self._replication.receive(node, frame, rest)
@@ -72,6 +72,6 @@ class PeerDispatcher:
                 )
             self._scheduler.wake()
         except ValueError:
-            raise  # The frame is malformed. ``PeerLink`` closes the link.
+            raise  # The frame is malformed. ``PeerConnection`` closes the connection.
         except Exception as error:
             self._scheduler.fail(error)  # A local bug has left an operation half done.

@@ -1,10 +1,10 @@
-"""Peer links: one reliable, mutually authenticated TCP connection for each pair of nodes.
+"""Peer connections: one reliable, mutually authenticated TCP connection for each pair of nodes.
 
 Nodes report how far their logs are synced, and record the positions of their peers. A node that returns with
 a shorter log has lost acknowledged data, and learns that during the handshake, before anything else.
 
 The node with the higher ID dials. ``core/peer_stream.py`` defines the framing. Frames for an unreachable node
-are dropped, as are frames in flight when a link breaks. Raft and the queue sessions resend what they need.
+are dropped, as are frames in flight when a connection breaks. Raft and the queue proxies resend what they need.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
 
-RAFT, SESSION, JSON, REPLY, LEASE, DELIVERY, ALIVE, WINDOW_ACK, COMMAND, RELAY = range(10)
-"""The channels of a link.
+RAFT, QUEUE, JSON, REPLY, LEASE, DELIVERY, ALIVE, WINDOW_ACK, COMMAND, RELAY = range(10)
+"""The channels of a connection.
 
-RAFT: consensus. SESSION: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
+RAFT: consensus. QUEUE: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
 topology leases and barriers. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
 TAKEN: flow control acknowledgements. COMMAND: commands for the metadata leader. RELAY: tunnels (``relay``).
 """
@@ -50,22 +50,22 @@ MAX_CHANNEL_BACKLOG_BYTES = 8 << 20
 REDIAL_INTERVAL_S: Final = 0.1
 CONNECT_TIMEOUT_S: Final = 2.0
 RELAY_AFTER_S: Final = 0.2
-"""Time without a responsive direct link to a peer after which traffic is relayed through a third node."""
+"""Time without a responsive direct connection to a peer after which traffic is relayed through a third node."""
 SUSPECT_AFTER_S: Final = 0.8
-"""A direct link that is silent for this long is replaced by a relay, if a third node still hears the peer.
+"""A direct connection that is silent for this long is replaced by a relay, if a third node still hears the peer.
 
-That happens before ``LINK_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
+That happens before ``CONNECTION_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
 """
-MIN_RELAY_LINK_AGE_TICKS: Final = 150
-"""Minimum age of a direct link (3 s) before it carries relayed traffic.
+MIN_RELAY_CONNECTION_AGE_TICKS: Final = 150
+"""Minimum age of a direct connection (3 s) before it carries relayed traffic.
 
-After a restart or a partition, the missing direct link usually connects within this time, so no relay is needed.
+After a restart or a partition, the direct connection usually returns within this time, so no relay is needed.
 """
 PROBE_ATTEMPTS: Final = 3
 HEARTBEAT_TICKS: Final = 25
 """Ticks between heartbeats (half a second)."""
-LINK_TIMEOUT_TICKS: Final = 100
-"""A link that is silent for this many ticks (two seconds) is closed, because a route can fail or a process
+CONNECTION_TIMEOUT_TICKS: Final = 100
+"""A connection that is silent for this many ticks (two seconds) is closed, because a route can fail or a process
 can freeze without notice.
 
 Counting ticks lets a node that was paused itself read its sockets first.
@@ -76,7 +76,7 @@ _POSITION_FRAME: Final = Struct(">QQ")
 _log = logging.getLogger(__name__)
 
 
-class PeerLink(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """One connection to a peer, including its handshake."""
 
     def __init__(
@@ -113,12 +113,12 @@ class PeerLink(asyncio.Protocol):
         self.age_ticks = 0
         """Ticks since the handshake."""
         self.via = 0
-        """The node that relays this link, or 0 if it is direct."""
+        """The node that relays this connection, or 0 if it is direct."""
         self.secret = b""
         self.certificate = ""
         """The peer's certificate. It and ``secret`` are the credentials with which the peer has authenticated."""
         self.is_outdated = False
-        """The link works, but is to be replaced by one with the current credentials."""
+        """The connection works, but is to be replaced by one with the current credentials."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport = cast(asyncio.Transport, transport)
@@ -142,7 +142,7 @@ class PeerLink(asyncio.Protocol):
         self._timer.cancel()
         if self._admission is not None:
             self._admission.release()
-        self._peers.on_link_closed(self)
+        self._peers.on_connection_closed(self)
 
     def data_received(self, data: bytes) -> None:
         self.silent_ticks = 0
@@ -189,7 +189,7 @@ class PeerLink(asyncio.Protocol):
                     hello = handshake.client_hello
                 elif not self._has_answered:
                     answer = handshake.answer(line)
-                    # With an answer, the wrong node would replace its working link with this one.
+                    # With an answer, the wrong node would replace its working connection with this one.
                     if problem := self._peers.address_problem(handshake.server_hello, self._expected):
                         raise auth_failed(problem)
                     self.transport.write(answer)
@@ -220,7 +220,7 @@ class PeerLink(asyncio.Protocol):
     def _identity(self) -> tuple[int | None, str]:
         """Return the peer's node ID, if it is known before the handshake, and its machine's certificate."""
         if isinstance(self.transport, Tunnel):
-            # The relay is a member of the cluster, and has verified the certificate on its own link to that node.
+            # The relay is a cluster member, and has verified the certificate on its own connection to that node.
             peer = self.transport.route.peer
             return peer, self._peers.certificate_of(peer)
         return self._expected, machine_keys.peer_certificate(self.transport.get_extra_info("ssl_object"))
@@ -241,12 +241,14 @@ class PeerLink(asyncio.Protocol):
         self.transport.abort()  # A graceful TLS shutdown would wait for the client.
 
     def fail(self, reason: str) -> None:
-        """Close the link, and log ``reason`` unless it was the last one logged."""
+        """Close the connection, and log ``reason`` unless it was the last one logged."""
         if reason != self._peers.last_close_reason and not self.closed:
             self._peers.last_close_reason = reason
             address = self.transport.get_extra_info("peername")
             log = _log if self.node else unauthenticated_log
-            log.warning("peer link %s to node %s closed: %s", address, self.node or self._expected, reason)
+            log.warning(
+                "peer connection %s to node %s closed: %s", address, self.node or self._expected, reason
+            )
         self.close()
 
     def close(self) -> None:
@@ -272,7 +274,7 @@ class PeerHandler(Protocol):
 
 
 class Peers:
-    """All peer links of a node. The callbacks run on the node's event loop.
+    """All peer connections of a node. The callbacks run on the node's event loop.
 
     ``synced()`` returns the synced position of this node's log, and ``format_()`` the cluster's format.
     ``on_peer_record(node, boot, position)`` receives a connecting peer's record of this node's log.
@@ -307,8 +309,8 @@ class Peers:
         self._format = format_
         self._tls = tls
         self._on_peer_record = on_peer_record
-        self.links: dict[int, PeerLink] = {}
-        self._dirty: dict[PeerLink, None] = {}
+        self.connections: dict[int, PeerConnection] = {}
+        self._dirty: dict[PeerConnection, None] = {}
         self._server: asyncio.Server | None = None
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self._closing = False
@@ -317,23 +319,27 @@ class Peers:
         self._ticks = 0
         self._peer_configs: dict[int, NodeConfig] = {}
         self._rotating_certificates: Mapping[str, Collection[str]] = {}
-        self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerLink(self, None))
+        self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerConnection(self, None))
         self.stopped: set[int] = set()
-        """Nodes on this machine whose process has ended: they closed their link and then refused a connection.
+        """Nodes on this machine whose process has ended: they closed their connection and refused a new one.
 
         That proves nothing for another machine, where a firewall can have the same effect.
         """
         self._probes: dict[int, asyncio.Task[None]] = {}
 
     def seconds_since_contact(self, node: int) -> float:
-        """Return the seconds since data arrived from ``node``, or infinity without a link."""
-        link = self.links.get(node)
-        return inf if link is None else link.silent_ticks * TICK_S
+        """Return the seconds since data arrived from ``node``, or infinity without a connection."""
+        connection = self.connections.get(node)
+        return inf if connection is None else connection.silent_ticks * TICK_S
 
-    def linked_hosts(self) -> dict[int, str]:
+    def connected_hosts(self) -> dict[int, str]:
         """Return the hosts that the responsive peers report for themselves, by node ID."""
-        links = self.links.items()
-        return {node: link.host for node, link in links if self.seconds_since_contact(node) < SUSPECT_AFTER_S}
+        connections = self.connections.items()
+        return {
+            node: connection.host
+            for node, connection in connections
+            if self.seconds_since_contact(node) < SUSPECT_AFTER_S
+        }
 
     def certificate_of(self, node: int) -> str:
         other = self._peer_configs.get(node)
@@ -390,9 +396,14 @@ class Peers:
             return (
                 f"the cluster has no node {node_id} on the peer's machine; if that node was removed, stop it"
             )
-        link = self.links.get(node_id)
-        if self._tls is not None and link is not None and not link.closed and link.boot != hello["boot"]:
-            # The link of a process that has ended closes, or times out, before long.
+        connection = self.connections.get(node_id)
+        if (
+            self._tls is not None
+            and connection is not None
+            and not connection.closed
+            and connection.boot != hello["boot"]
+        ):
+            # The connection of a process that has ended closes, or times out, before long.
             return (
                 f"another process is still connected as node {node_id}; a copied volume must not be started"
             )
@@ -430,20 +441,21 @@ class Peers:
             )
 
     def redial(self) -> None:
-        """Replace the direct links that this node dials. Each stays in use until its successor is authenticated."""
-        for link in self.links.values():
-            link.is_outdated = link.node < self._me.id and not link.via
+        """Replace the direct connections that this node dials. Each is used until its successor is ready."""
+        for connection in self.connections.values():
+            connection.is_outdated = connection.node < self._me.id and not connection.via
 
     @property
     def is_redialing(self) -> bool:
-        return any(link.is_outdated for link in self.links.values())
+        return any(connection.is_outdated for connection in self.connections.values())
 
-    def revoked_links(self) -> list[PeerLink]:
-        """Return the links whose secret or certificate is no longer accepted."""
+    def revoked_connections(self) -> list[PeerConnection]:
+        """Return the connections whose secret or certificate is no longer accepted."""
         return [
-            link
-            for link in self.links.values()
-            if link.secret not in self.keyring or not self.is_trusted(link.node, link.certificate)
+            connection
+            for connection in self.connections.values()
+            if connection.secret not in self.keyring
+            or not self.is_trusted(connection.node, connection.certificate)
         ]
 
     async def start(
@@ -455,7 +467,7 @@ class Peers:
         """Listen on the cluster port for peers and control clients, and keep dialing every node with a lower ID."""
         self.set_members(others)
         acceptors: dict[str, port.Acceptor] = {
-            auth.PEER: partial(PeerLink, self, None),
+            auth.PEER: partial(PeerConnection, self, None),
             **({auth.TUNNEL: accept_tunnel} if accept_tunnel and self._tls else {}),
             auth.CONTROL: accept_control,
         }
@@ -470,42 +482,50 @@ class Peers:
             self._dialers.pop(outdated).cancel()
         self._peer_configs = members
         self.trust(self._rotating_certificates)
-        for node_id in [node_id for node_id in self.links if node_id not in members]:
-            self.links[node_id].close()
+        for node_id in [node_id for node_id in self.connections if node_id not in members]:
+            self.connections[node_id].close()
         for node_id, other in members.items():
             if node_id < self._me.id and node_id not in self._dialers:
                 self._dialers[node_id] = asyncio.get_running_loop().create_task(self._connect(other))
 
     async def _connect(self, other: NodeConfig) -> None:
-        """Maintain a direct link to ``other``, and a relayed one while that fails."""
+        """Maintain a direct connection to ``other``, and a relayed one while that fails."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._dial(other))
             tasks.create_task(self._dial_through_relays(other.id))
 
     async def _dial_through_relays(self, node: int) -> None:
-        link: PeerLink | None = None
+        connection: PeerConnection | None = None
         attempts = count()
         was_missing = False
         while not self._closing:
             await asyncio.sleep(RELAY_AFTER_S)
-            is_missing = self.seconds_since_contact(node) >= SUSPECT_AFTER_S and (link is None or link.closed)
-            relays = sorted(filter(self._can_relay, self.links)) if is_missing and was_missing else []
+            is_missing = self.seconds_since_contact(node) >= SUSPECT_AFTER_S and (
+                connection is None or connection.closed
+            )
+            relays = sorted(filter(self._can_relay, self.connections)) if is_missing and was_missing else []
             was_missing = is_missing
             if relays:
-                link = PeerLink(self, node)
-                self.relay.open(Route(relays[next(attempts) % len(relays)], node, secrets.randbits(64)), link)
+                connection = PeerConnection(self, node)
+                self.relay.open(
+                    Route(relays[next(attempts) % len(relays)], node, secrets.randbits(64)), connection
+                )
 
     def _can_relay(self, node: int) -> bool:
-        link = self.links.get(node)
-        is_direct = link is not None and not link.via and link.age_ticks >= MIN_RELAY_LINK_AGE_TICKS
+        connection = self.connections.get(node)
+        is_direct = (
+            connection is not None
+            and not connection.via
+            and connection.age_ticks >= MIN_RELAY_CONNECTION_AGE_TICKS
+        )
         return is_direct and self.seconds_since_contact(node) < SUSPECT_AFTER_S / 2
 
     def _send_relayed(self, node: int, parts: list[bytes], lane: int) -> bool:
-        link = self.links.get(node)
-        if link is None or link.closed or link.via:
+        connection = self.connections.get(node)
+        if connection is None or connection.closed or connection.via:
             return False
-        link.outbox.put(RELAY, parts, lane)
-        link.flush()
+        connection.outbox.put(RELAY, parts, lane)
+        connection.flush()
         return True
 
     async def _probe(self, other: NodeConfig) -> None:
@@ -533,30 +553,30 @@ class Peers:
         if (probe := self._probes.pop(node, None)) is not None:
             probe.cancel()
 
-    async def _open_link(self, other: NodeConfig, attempt: int) -> PeerLink:
+    async def _open_connection(self, other: NodeConfig, attempt: int) -> PeerConnection:
         """Resolve the host of ``other`` again, and connect to one of its addresses. Raises OSError."""
         loop, tls = asyncio.get_running_loop(), None if self._tls is None else self._tls.client
 
-        async def connect(address: str) -> PeerLink:
-            _, link = await loop.create_connection(
-                lambda: PeerLink(self, other.id), address, other.peer, ssl=tls
+        async def connect(address: str) -> PeerConnection:
+            _, connection = await loop.create_connection(
+                lambda: PeerConnection(self, other.id), address, other.peer, ssl=tls
             )
-            return link
+            return connection
 
         # Another member may accept the connection at one of the addresses, so each attempt starts with the next.
         addresses = deque(sorted(await resolver.resolve(self._address_of(other))))
         addresses.rotate(-attempt)
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            return await resolver.connect_first(addresses, connect, PeerLink.close)
+            return await resolver.connect_first(addresses, connect, PeerConnection.close)
 
     async def _dial(self, other: NodeConfig) -> None:
         attempts = count()
-        link: PeerLink | None = None
+        connection: PeerConnection | None = None
         has_warned = False
         while not self._closing:
-            if link is None or link.closed or link.is_outdated:
+            if connection is None or connection.closed or connection.is_outdated:
                 try:
-                    link = await self._open_link(other, next(attempts))
+                    connection = await self._open_connection(other, next(attempts))
                 except (OSError, TimeoutError) as error:
                     if not has_warned and other.host != self._me.host:
                         _log.warning(
@@ -564,49 +584,53 @@ class Peers:
                             "port is open",
                             *(other.name, other.host, other.peer, str(error) or "no answer"),
                         )
-                    link = None
-                has_warned = link is None
+                    connection = None
+                has_warned = connection is None
             await asyncio.sleep(REDIAL_INTERVAL_S)
 
-    def on_authenticated(self, link: PeerLink, boot: int) -> None:
-        """Adopt a link whose peer has authenticated, replacing any previous link to that peer."""
-        previous = self.links.pop(link.node, None)
+    def on_authenticated(self, connection: PeerConnection, boot: int) -> None:
+        """Adopt a connection whose peer has authenticated, replacing any previous connection to that peer."""
+        previous = self.connections.pop(connection.node, None)
         if previous is not None:
             previous.close()
             if previous.boot == boot:
-                self.links[link.node] = link  # Tells ``on_down`` that only the route changes.
-            self._link_down(previous)
-        self._cancel_probe(link.node)
-        self.stopped.discard(link.node)
-        self.links[link.node] = link
+                self.connections[connection.node] = (
+                    connection  # Tells ``on_down`` that only the route changes.
+                )
+            self._connection_down(previous)
+        self._cancel_probe(connection.node)
+        self.stopped.discard(connection.node)
+        self.connections[connection.node] = connection
         self.last_close_reason = ""
-        if link.via:
+        if connection.via:
             _log.warning(
-                "The direct link to node %s is broken; node %s relays its traffic", link.node, link.via
+                "The direct connection to node %s is broken; node %s relays its traffic",
+                connection.node,
+                connection.via,
             )
         else:
-            _log.info("connected to node %s", link.node)
-        self._send_heartbeat(link)
-        self.handler.on_peer_up(link.node, boot)
+            _log.info("connected to node %s", connection.node)
+        self._send_heartbeat(connection)
+        self.handler.on_peer_up(connection.node, boot)
 
-    def on_link_closed(self, link: PeerLink) -> None:
-        self._dirty.pop(link, None)
-        if self.links.get(link.node) is link:
-            del self.links[link.node]
+    def on_connection_closed(self, connection: PeerConnection) -> None:
+        self._dirty.pop(connection, None)
+        if self.connections.get(connection.node) is connection:
+            del self.connections[connection.node]
             if not self._closing:
-                _log.warning("lost the link to node %s", link.node)
-                other = self._peer_configs.get(link.node)
+                _log.warning("lost the connection to node %s", connection.node)
+                other = self._peer_configs.get(connection.node)
                 if (
-                    link.silent_ticks <= LINK_TIMEOUT_TICKS
+                    connection.silent_ticks <= CONNECTION_TIMEOUT_TICKS
                     and other is not None
                     and other.host == self._me.host
                 ):
-                    self._probes[link.node] = asyncio.get_running_loop().create_task(self._probe(other))
-            self._link_down(link)
+                    self._probes[connection.node] = asyncio.get_running_loop().create_task(self._probe(other))
+            self._connection_down(connection)
 
-    def _link_down(self, link: PeerLink) -> None:
-        self.relay.link_down(link.node)
-        self.handler.on_peer_down(link.node)
+    def _connection_down(self, connection: PeerConnection) -> None:
+        self.relay.connection_down(connection.node)
+        self.handler.on_peer_down(connection.node)
 
     def send(self, node: int, channel: int, content: Content, lane: Hashable = None) -> bool:
         """Queue a message for ``node``. Return False and drop the message if the node is unreachable.
@@ -614,53 +638,53 @@ class Peers:
         ``lane`` is an ordering key: messages with the same lane and channel arrive in order, and others may
         overtake them. A message without a lane overtakes all queued ones, so it must be short.
         """
-        link = self.links.get(node)
-        if link is None or link.closed:
+        connection = self.connections.get(node)
+        if connection is None or connection.closed:
             return False
-        link.outbox.put(channel, content, lane)
-        self._dirty[link] = None
+        connection.outbox.put(channel, content, lane)
+        self._dirty[connection] = None
         return True
 
     def is_backlogged(self, node: int, channel: int) -> bool:
         """Return whether producers must pause because too much of ``channel`` is queued for ``node``."""
-        link = self.links.get(node)
-        return link is not None and link.outbox.waiting[channel] > self._max_backlog_bytes
+        connection = self.connections.get(node)
+        return connection is not None and connection.outbox.waiting[channel] > self._max_backlog_bytes
 
     def drop(self, node: int, channel: int, lane: Hashable) -> None:
         """Discard the unsent messages for ``node`` that have this channel and ordering key (``lane``)."""
-        link = self.links.get(node)
-        if link is not None:
-            link.outbox.drop(channel, lane)
+        connection = self.connections.get(node)
+        if connection is not None:
+            connection.outbox.drop(channel, lane)
 
     def tick(self) -> None:
-        """Send heartbeats, and close the links that have timed out."""
+        """Send heartbeats, and close the connections that have timed out."""
         self._ticks += 1
-        for link in list(self.links.values()):
-            link.silent_ticks += 1
-            link.age_ticks += 1
-            if link.silent_ticks > LINK_TIMEOUT_TICKS:
-                link.fail("heartbeat timeout")
-                link.transport.abort()
+        for connection in list(self.connections.values()):
+            connection.silent_ticks += 1
+            connection.age_ticks += 1
+            if connection.silent_ticks > CONNECTION_TIMEOUT_TICKS:
+                connection.fail("heartbeat timeout")
+                connection.transport.abort()
             # The peer was accepted before this node learned of the new format.
-            elif link.newest_format < self._format():
-                link.fail(OUTDATED_PEER_ERROR)
+            elif connection.newest_format < self._format():
+                connection.fail(OUTDATED_PEER_ERROR)
             elif not self._ticks % HEARTBEAT_TICKS:
-                self._send_heartbeat(link)
-                link.outbox.shrink_window()
+                self._send_heartbeat(connection)
+                connection.outbox.shrink_window()
 
-    def _send_heartbeat(self, link: PeerLink) -> None:
-        link.outbox.put(ALIVE, (_POSITION_FRAME.pack(*self._synced()),))
-        self._dirty[link] = None
+    def _send_heartbeat(self, connection: PeerConnection) -> None:
+        connection.outbox.put(ALIVE, (_POSITION_FRAME.pack(*self._synced()),))
+        self._dirty[connection] = None
 
     def flush(self) -> None:
-        """Write the queued messages of all peer links to their sockets."""
+        """Write the queued messages of all peer connections to their sockets."""
         if self._dirty:
             dirty, self._dirty = self._dirty, {}
-            for link in dirty:
-                link.flush()
+            for connection in dirty:
+                connection.flush()
 
     async def close(self) -> None:
-        """Flush and close all links."""
+        """Flush and close all connections."""
         self._closing = True
         self.flush()
         tasks = [*self._dialers.values(), *self._probes.values()]
@@ -669,5 +693,5 @@ class Peers:
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._server is not None:
             self._server.close()
-        for link in list(self.links.values()):
-            link.close()
+        for connection in list(self.connections.values()):
+            connection.close()

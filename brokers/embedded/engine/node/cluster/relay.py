@@ -1,8 +1,8 @@
-"""Tunnels a peer link through a third node while the direct route between two nodes is broken.
+"""Tunnels a peer connection through a third node while the direct route between two nodes is broken.
 
 A tunnel carries the same byte stream as a TCP connection, including the handshake, heartbeats and flow control. The
-layers above cannot tell the difference, and the relay buffers no more than the tunneled link's window. A tunnel has
-one hop and ends with either of the two direct links that carry it.
+layers above cannot tell the difference, and the relay buffers no more than the tunneled connection's window. A
+tunnel has one hop and ends with either of the two direct connections that carry it.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class Tunnel(asyncio.Transport):
 class Relay:
     """The tunnels that end at this node, and the forwarding of other nodes' tunnels.
 
-    ``send(node, parts, lane)`` writes a frame to a direct link and returns False if there is none.
-    ``can_relay(node)`` reports whether the direct link to a node may carry a new tunnel.
+    ``send(node, parts, lane)`` writes a frame to a direct connection and returns False if there is none.
+    ``can_relay(node)`` reports whether the direct connection to a node may carry a new tunnel.
     ``accept(peer)`` creates the protocol for a tunnel that ``peer`` opened.
     """
 
@@ -98,15 +98,15 @@ class Relay:
         if tunnel is not None:
             asyncio.get_running_loop().call_soon(tunnel.protocol.connection_lost, None)
 
-    def link_down(self, node: int) -> None:
-        """End all tunnels that used the direct link to ``node``."""
+    def connection_down(self, node: int) -> None:
+        """End all tunnels that used the direct connection to ``node``."""
         for route in [route for route in self.tunnels if route.via == node]:
             self.end(route)
         for source, destination in [pair for pair in self._forwarded if pair[0] == node]:
             self._stop_forwarding(source, destination)
 
     def receive(self, node: int, frame: bytes) -> None:
-        """Handle a frame from the direct link to ``node``.
+        """Handle a frame from the direct connection to ``node``.
 
         Raises ``ValueError`` or ``struct.error`` if it is malformed.
         """

@@ -339,7 +339,7 @@ class Replication:
             self.log.lineage.add_running(self._boot)
         except OSError as error:
             self._on_failure(error)
-            raise  # closes the link: the peer must not learn of a process that the lineage lacks
+            raise  # closes the connection: the peer must not learn of a process that the lineage lacks
         if not self.log.lineage.contains(boot, position):
             self._mark_log_outdated(boot, position)
         self._awaited_peers.discard(peer)

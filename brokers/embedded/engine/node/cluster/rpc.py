@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 QUEUE, DELAYED = "queue", "delayed"
 """The values of ``api.StoreKind``."""
 CALL_TIMEOUT_S: Final = 20.0
-"""Timeout of a call to a peer, equal to the longest client timeout. A hung peer loses its link much earlier."""
+"""Timeout of a call to a peer, equal to the longest client timeout. A hung peer is disconnected much earlier."""
 BROADCAST_TIMEOUT_S: Final = 4.0
 """Timeout of a call to all nodes.
 
@@ -181,7 +181,7 @@ class RpcDispatcher:
         self, command: api.Command[api.Result], timeout_s: float = BROADCAST_TIMEOUT_S
     ) -> tuple[dict[int, api.Result], list[str]]:
         """Call all reachable nodes. Return the results by node ID and the names of the peers that failed."""
-        nodes = [self._local.me.id, *sorted(self._peers.links)]
+        nodes = [self._local.me.id, *sorted(self._peers.connections)]
         answers = await asyncio.gather(
             *(self.call_node(node, command, timeout_s) for node in nodes),
             return_exceptions=True,

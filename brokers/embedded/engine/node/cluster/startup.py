@@ -14,7 +14,7 @@ from brokers.embedded.engine.node.cluster.membership import Memberships, initial
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from brokers.embedded.engine.node.cluster.snapshots import Snapshots
-from brokers.embedded.engine.node.layers import ClusterLayer
+from brokers.embedded.engine.node.layers import ClusterComponents
 from brokers.embedded.engine.node.queues.lifecycle import QueueLifecycle
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
@@ -28,7 +28,7 @@ class Startup:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         service: MetadataService,
         queues: Queues,
         replica_store: ReplicaStore,

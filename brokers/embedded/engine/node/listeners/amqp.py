@@ -269,9 +269,9 @@ class AmqpSocket(asyncio.BufferedProtocol):
             if hasattr(consumer, "queue")  # It has none until its permission has been checked.
         )
         for group in {getattr(consumer.queue, "group", -1) for consumer in consumers}:
-            link = self._queues.links.get(group)
-            if link is not None:
-                self._queues.schedule_flush(link)
+            proxy = self._queues.proxies.get(group)
+            if proxy is not None:
+                self._queues.schedule_flush(proxy)
 
     def pause_writing(self) -> None:
         self._is_writing_paused = True
@@ -510,7 +510,7 @@ class ClientSockets:
     def is_congested(self, consumer: ClientConsumer) -> bool:
         """Return whether the write buffer of the consumer's socket is full, or its deliveries wait before that.
 
-        Waiting deliveries are settled later, which flushes their link and so returns the credit.
+        Waiting deliveries are settled later, which flushes their proxy and so returns the credit.
         """
         client = self._socket_of(consumer)
         return consumer.unsent_count > 0 or (client is not None and client.is_congested)

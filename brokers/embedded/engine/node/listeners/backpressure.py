@@ -1,7 +1,7 @@
 """Per-queue back-pressure: a queue that makes no progress delays only the connections that publish to it.
 
-Publishes wait in this node's session with the queue's leader (a *link*) until they are committed. While a link
-makes progress, its backlog counts toward its virtual host's limit in ``alarms``. A link that has stalled, or whose
+Publishes wait in this node's proxy of the queue until they are committed. While a proxy
+makes progress, its backlog counts toward its virtual host's limit in ``alarms``. A proxy that has stalled, or whose
 queue is over its share of a node (see ``shares``), is taken out of that sum and limited separately.
 """
 
@@ -14,32 +14,32 @@ from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.client import ClientChannel, ClientConnection
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
 from brokers.embedded.engine.node.queues.targets import ConfirmAggregator
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.alarms import Alarms
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
 CHECK_INTERVAL_S = 0.1
 STALLED_AFTER_S = 0.5
-"""A link with a backlog has stalled when nothing was committed for this long."""
+"""A proxy with a backlog has stalled when nothing was committed for this long."""
 NOTIFY_AFTER_S = 3.0
-"""Publishers receive ``connection.blocked`` when a stalled link has had no leader for this long."""
-LINK_BACKLOG_FRACTION = 1 / 16
-"""Backlog at which a stalled link throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
-SLOW_LINKS_FACTOR = 4
+"""Publishers receive ``connection.blocked`` when a stalled proxy has had no leader for this long."""
+PROXY_BACKLOG_FRACTION = 1 / 16
+"""Backlog at which a stalled proxy throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
+SLOW_PROXIES_FACTOR = 4
 """Limit on a virtual host's backlog that is exempt from its throttle, as a multiple of ``Alarms.throttle_bytes``.
 
-It applies to stalled links that have a leader. Beyond it, the disks are slow for many publishers, and all of them
+It applies to stalled proxies that have a leader. Beyond it, the disks are slow for many publishers, and all of them
 have to wait.
 """
 UNAVAILABLE_MEMORY_FRACTION = 0.25
-"""Fraction of the memory limit for the backlog of links without a leader. Clients that reconnect are not bounded by
-throttling, so publishes beyond this are rejected. Each virtual host's restricted queues may have half as much."""
+"""Fraction of the memory limit for the backlog of proxies without a leader. Clients that reconnect are not bounded
+by throttling, so publishes beyond this are rejected. A virtual host's restricted queues may have half as much."""
 RESTRICTED_ABANDONED_AFTER_S = 30.0
 """Beyond that half, all publishers of the virtual host wait if one of its restricted queues has accepted messages
 within this time. Otherwise, publishes to these queues are rejected, so that its other queues keep working."""
@@ -53,22 +53,26 @@ class _Backlog:
     progress_at: float
     leader_seen_at: float
     connections: set[ClientConnection] = field(default_factory=set)
-    """Connections that are throttled or were notified because of this link."""
+    """Connections that are throttled or were notified because of this proxy."""
 
 
 class QueueBackpressure:
     """Throttles the publishers of stalled queues."""
 
     def __init__(
-        self, cluster: ClusterLayer, queues: Queues, alarms: Alarms, connections: Container[ClientConnection]
+        self,
+        cluster: ClusterComponents,
+        queues: Queues,
+        alarms: Alarms,
+        connections: Container[ClientConnection],
     ) -> None:
         self._scheduler = cluster.scheduler
         self._directory = cluster.directory
         self._queues = queues
         self._alarms = alarms
         self._connections = connections
-        self._backlogs: dict[QueueLink, _Backlog] = {}
-        self._stalled: list[QueueLink] = []
+        self._backlogs: dict[QueueProxy, _Backlog] = {}
+        self._stalled: list[QueueProxy] = []
         self._restricted: set[ClientConnection] = set()
         self._leaderless_bytes = 0
         self._restricted_bytes: Counter[str] = Counter()
@@ -77,14 +81,14 @@ class QueueBackpressure:
         self._check_at = 0.0
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.tick)
 
-    def admit(self, channel: ClientChannel, link: QueueLink) -> bool:
+    def admit(self, channel: ClientChannel, proxy: QueueProxy) -> bool:
         """Throttle a connection that publishes to a congested queue. Return whether to accept the message."""
         connection = channel.connection
         problem, held_bytes = "", 0
-        if link.leader is None and self._leaderless_bytes > self._max_leaderless_bytes:
-            problem, held_bytes = self._describe_leaderless(link), self._leaderless_bytes
-        elif link.publishes.restriction and connection.vhost in self._rejecting_vhosts:
-            problem, held_bytes = link.publishes.restriction, self._restricted_bytes[connection.vhost]
+        if proxy.leader is None and self._leaderless_bytes > self._max_leaderless_bytes:
+            problem, held_bytes = self._describe_leaderless(proxy), self._leaderless_bytes
+        elif proxy.publishes.restriction and connection.vhost in self._rejecting_vhosts:
+            problem, held_bytes = proxy.publishes.restriction, self._restricted_bytes[connection.vhost]
         if problem:
             connection.fail(
                 errors.resource_error(
@@ -93,7 +97,7 @@ class QueueBackpressure:
                 )
             )
             return False
-        self._backlogs[link].connections.add(connection)
+        self._backlogs[proxy].connections.add(connection)
         self._restricted.add(connection)
         connection.restrict(is_throttled=True, reason=connection.queue_alarm)
         return True
@@ -109,23 +113,23 @@ class QueueBackpressure:
         self._limit_restricted(now)
         throttled: set[ClientConnection] = set()
         reasons: dict[ClientConnection, str] = {}
-        for link in self._stalled:
-            backlog = self._backlogs[link]
-            link.is_congested = (
-                bool(link.publishes.restriction)
-                or stalled_bytes[link.publishes.backlog] > self._alarms.throttle_bytes
-                or link.publishes.backlog_bytes > self._alarms.throttle_bytes * LINK_BACKLOG_FRACTION
+        for proxy in self._stalled:
+            backlog = self._backlogs[proxy]
+            proxy.is_congested = (
+                bool(proxy.publishes.restriction)
+                or stalled_bytes[proxy.publishes.backlog] > self._alarms.throttle_bytes
+                or proxy.publishes.backlog_bytes > self._alarms.throttle_bytes * PROXY_BACKLOG_FRACTION
             )
             backlog.connections = {client for client in backlog.connections if client in self._connections}
-            if link.is_congested:
+            if proxy.is_congested:
                 throttled |= backlog.connections
             reason = ""
             if now - backlog.leader_seen_at >= NOTIFY_AFTER_S:
-                reason = self._alarms.blocked or self._describe_leaderless(link)
+                reason = self._alarms.blocked or self._describe_leaderless(proxy)
             elif now - backlog.progress_at >= RESTRICTED_NOTIFY_AFTER_S:
-                reason = link.publishes.backlog.restriction or link.publishes.restriction
+                reason = proxy.publishes.backlog.restriction or proxy.publishes.restriction
             if reason:
-                reasons |= dict.fromkeys(backlog.connections | _awaiting_confirms(link), reason)
+                reasons |= dict.fromkeys(backlog.connections | _awaiting_confirms(proxy), reason)
         previous, self._restricted = self._restricted, throttled | reasons.keys()
         # The order of a set depends on memory addresses, and a simulation must be reproducible.
         for connection in sorted(previous | self._restricted, key=lambda client: client.peer):
@@ -137,36 +141,36 @@ class QueueBackpressure:
             name for name, size in self._restricted_bytes.items() if 2 * size > self._max_leaderless_bytes
         }
         self._alarms.congested_vhosts = {
-            link.publishes.backlog.usage.name: link.publishes.restriction
-            for link in self._stalled
-            if link.publishes.restriction
-            and link.publishes.backlog.usage.name in full
-            and now - self._backlogs[link].progress_at < RESTRICTED_ABANDONED_AFTER_S
+            proxy.publishes.backlog.usage.name: proxy.publishes.restriction
+            for proxy in self._stalled
+            if proxy.publishes.restriction
+            and proxy.publishes.backlog.usage.name in full
+            and now - self._backlogs[proxy].progress_at < RESTRICTED_ABANDONED_AFTER_S
         }
         self._rejecting_vhosts = full - self._alarms.congested_vhosts.keys()
 
-    def _describe_leaderless(self, link: QueueLink) -> str:
-        return f"{self._directory.queue_name(link.group)} has no leader"
+    def _describe_leaderless(self, proxy: QueueProxy) -> str:
+        return f"{self._directory.queue_name(proxy.group)} has no leader"
 
     def _exempt_stalled(self) -> Counter[VhostBacklog]:
-        """Take the stalled links out of their virtual hosts' backlogs, and return their bytes."""
+        """Take the stalled proxies out of their virtual hosts' backlogs, and return their bytes."""
         for backlog in self._queues.publish_backlog.vhosts.values():
             backlog.exempt_bytes = backlog.exempt_sent_bytes = 0
         self._leaderless_bytes = 0
         self._restricted_bytes.clear()
         total, slow, slow_sent = Counter[VhostBacklog](), Counter[VhostBacklog](), Counter[VhostBacklog]()
-        for link in self._stalled:
-            publishes, backlog = link.publishes, link.publishes.backlog
+        for proxy in self._stalled:
+            publishes, backlog = proxy.publishes, proxy.publishes.backlog
             total[backlog] += publishes.backlog_bytes
             backlog.exempt_sent_bytes += publishes.sent_bytes
-            if link.leader is None:
+            if proxy.leader is None:
                 self._leaderless_bytes += publishes.backlog_bytes
             elif publishes.restriction:
                 self._restricted_bytes[backlog.usage.name] += publishes.backlog_bytes
             else:
                 slow[backlog] += publishes.backlog_bytes
                 slow_sent[backlog] += publishes.sent_bytes
-        limit = SLOW_LINKS_FACTOR * self._alarms.throttle_bytes
+        limit = SLOW_PROXIES_FACTOR * self._alarms.throttle_bytes
         for backlog, size in total.items():
             backlog.exempt_bytes = size - max(0, slow[backlog] - limit)
             backlog.exempt_sent_bytes -= max(0, slow_sent[backlog] - limit)
@@ -174,24 +178,24 @@ class QueueBackpressure:
         return total
 
     def _find_stalled(self, now: float) -> None:
-        for link in self._stalled:
-            link.is_congested = False
+        for proxy in self._stalled:
+            proxy.is_congested = False
         previous, self._backlogs, self._stalled = self._backlogs, {}, []
-        for link in self._queues.publish_backlog.links:
-            backlog = previous.get(link)
-            if backlog is None or backlog.committed != link.publishes.committed_batches:
-                backlog = _Backlog(link.publishes.committed_batches, now, now)
-            if link.leader is not None:
+        for proxy in self._queues.publish_backlog.proxies:
+            backlog = previous.get(proxy)
+            if backlog is None or backlog.committed != proxy.publishes.committed_batches:
+                backlog = _Backlog(proxy.publishes.committed_batches, now, now)
+            if proxy.leader is not None:
                 backlog.leader_seen_at = now
-            self._backlogs[link] = backlog
-            if now - backlog.progress_at >= STALLED_AFTER_S or link.publishes.restriction:
-                self._stalled.append(link)
+            self._backlogs[proxy] = backlog
+            if now - backlog.progress_at >= STALLED_AFTER_S or proxy.publishes.restriction:
+                self._stalled.append(proxy)
 
 
-def _awaiting_confirms(link: QueueLink) -> set[ClientConnection]:
+def _awaiting_confirms(proxy: QueueProxy) -> set[ClientConnection]:
     sinks = (
         sink.publisher if isinstance(sink, ConfirmAggregator) else sink
-        for sink in link.publishes.waiting_sinks
+        for sink in proxy.publishes.waiting_sinks
     )
     # Only a client's channel has a connection. The broker's own publishers have none.
     return {connection for sink in sinks if (connection := getattr(sink, "connection", None)) is not None}

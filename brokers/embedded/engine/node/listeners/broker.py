@@ -49,7 +49,7 @@ from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.isolation import Isolation
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.backpressure import QueueBackpressure
     from brokers.embedded.engine.node.listeners.http_backend import HttpBackend
     from brokers.embedded.engine.node.listeners.oauth_settings import OAuthSettings
@@ -93,7 +93,7 @@ class NodeBroker:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         service: MetadataService,
         queues: Queues,
         isolation: Isolation,
@@ -122,7 +122,7 @@ class NodeBroker:
         self.counters = Counters()
         self.traffic = PublishTraffic()
         self.activity = ClientActivity(clock.now)
-        self.firehose = Firehose(local.me.name, self._metadata, queues.link)
+        self.firehose = Firehose(local.me.name, self._metadata, queues.proxy)
         self.registry = ClientRegistry(metadata, local.boot, cluster.directory, connections)
         self.router = PublishRouter(
             metadata, self._me, queues, backpressure, replies, self.firehose, self.traffic
@@ -154,7 +154,7 @@ class NodeBroker:
             self.logins.chain = AuthChain(env.MQ_AUTH_BACKENDS, http, self, metadata, scheduler)
         self.revocation = clients.revocation
         self.events = EventExchange(
-            local.me.name, self._metadata, queues.link, connections, self.slice, scheduler.wake, clock.now
+            local.me.name, self._metadata, queues.proxy, connections, self.slice, scheduler.wake, clock.now
         )
         self._properties: dict[str, object] = {
             "product": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md

@@ -8,7 +8,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.consumer import Consumer
-from brokers.embedded.engine.core.session.stream import OFFSET_ARGUMENT
+from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.node.scheduler import Phase, RecurringCheck, Scheduler
 from brokers.environment import env
 
@@ -47,8 +47,8 @@ class AckTimeouts:
         return 1 + len(channels)
 
     def _enforced_timeout_ms(self, consumer: Consumer) -> int | None:
-        link = getattr(consumer, "queue", None)
-        if link is not None and self._queues.has_outdated_settings(link.group):
+        proxy = getattr(consumer, "queue", None)
+        if proxy is not None and self._queues.has_outdated_settings(proxy.group):
             return None  # A timeout counts toward the delivery limit.
         return self.timeout_of(consumer)
 
@@ -58,8 +58,8 @@ class AckTimeouts:
             # A consumer that reads from an offset does not withhold messages from other consumers.
             return None
         requested = consumer.arguments.get("x-consumer-timeout")
-        link = getattr(consumer, "queue", None)
-        settings = self._queues.settings(link.group) if link is not None else None
+        proxy = getattr(consumer, "queue", None)
+        settings = self._queues.settings(proxy.group) if proxy is not None else None
         timeout_ms = settings.consumer_timeout if settings is not None else None
         if isinstance(requested, int) and not isinstance(requested, bool) and requested > 0:
             timeout_ms = requested

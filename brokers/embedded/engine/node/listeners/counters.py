@@ -19,7 +19,7 @@ from brokers.embedded.engine.core.histograms import Histogram
 from brokers.embedded.engine.core.metadata.events import QueueCreated, QueueDeleted
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.node.queues.replicas import MessageCounts
 
 RATE_WINDOW_S: Final = 5.0

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, EVENT_EXCHANGE, Exchange, QueueInfo
 from brokers.embedded.engine.core.pacing import TimeSlice
-from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.node.listeners.event_headers import (
     ACTOR,
     BrokerEvent,
@@ -59,7 +59,7 @@ class EventExchange:
         self,
         node: str,
         metadata: Metadata,
-        link: Callable[[QueueInfo], QueueLink],
+        proxy: Callable[[QueueInfo], QueueProxy],
         connections: Mapping[Connection, str],
         time_slice: TimeSlice,
         wake: Callable[[], None],
@@ -67,7 +67,7 @@ class EventExchange:
     ) -> None:
         self._node = node
         self._metadata = metadata
-        self._publisher = SystemPublisher(EVENT_EXCHANGE, "the event exchange", metadata, link)
+        self._publisher = SystemPublisher(EVENT_EXCHANGE, "the event exchange", metadata, proxy)
         self._connections = connections
         self._slice = time_slice
         self._wake = wake

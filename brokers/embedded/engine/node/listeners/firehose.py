@@ -14,8 +14,8 @@ from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Target
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, Exchange, QueueInfo
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.router import sender_routes
-from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.listeners.system_publisher import SystemPublisher, encode_bounded_header
 from brokers.embedded.engine.node.observers import observer
 
@@ -59,13 +59,13 @@ def make_copy(key: str, route: bytes, header: bytes, context: Mapping[str, objec
 class Firehose:
     """Publishes firehose trace copies at most once, without confirms.
 
-    ``link(queue)`` returns this node's session with the queue's leader.
+    ``proxy(queue)`` returns this node's proxy of the queue.
     """
 
-    def __init__(self, node: str, metadata: Metadata, link: Callable[[QueueInfo], QueueLink]) -> None:
+    def __init__(self, node: str, metadata: Metadata, proxy: Callable[[QueueInfo], QueueProxy]) -> None:
         self._node = node
         self._metadata = metadata
-        self._publisher = SystemPublisher(TRACE_EXCHANGE, "the firehose tracer", metadata, link)
+        self._publisher = SystemPublisher(TRACE_EXCHANGE, "the firehose tracer", metadata, proxy)
 
     def is_enabled(self, vhost: str) -> bool:
         virtual_host = self._metadata.state.vhosts.get(vhost)

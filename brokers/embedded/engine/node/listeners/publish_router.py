@@ -232,15 +232,17 @@ class PublishRouter:
         flow = self._traffic.flow(connection, vhost, exchange, queues)
         target: Target
         if queues:
-            links = tuple(map(self._queues.link, queues))
+            proxies = tuple(map(self._queues.proxy, queues))
             target = (
-                QueueTarget(links[0], self._admit, flow)
-                if len(links) == 1 and not unique_keys
-                else FanoutTarget(links, self._aggregator_for, self._admit, flow, unique_keys)
+                QueueTarget(proxies[0], self._admit, flow)
+                if len(proxies) == 1 and not unique_keys
+                else FanoutTarget(proxies, self._aggregator_for, self._admit, flow, unique_keys)
             )
             if ORDERED_PUBLISHES in connection.client_properties and self._needs_ordering(connection, queues):
                 channels, pool = self._ordered[connection], self._rejection_pool
-                target = OrderedTarget(target, links, channels, self._aggregator_for, self._admit, flow, pool)
+                target = OrderedTarget(
+                    target, proxies, channels, self._aggregator_for, self._admit, flow, pool
+                )
         else:
             target = UnroutableTarget(flow, is_expected=expects_no_route(connection, exchange, key))
         return self._firehose.target(target, queues) if vhost.tracing else target

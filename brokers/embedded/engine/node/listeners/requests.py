@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
-from brokers.embedded.engine.core.session.link import QueueLink
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 
 NO_LEADER_TIMEOUT_S = 15.0
 """How long a request waits for a queue or cluster that has no leader."""
@@ -51,13 +51,13 @@ class Dependency(NamedTuple):
 CLUSTER = Dependency("the cluster", errors.internal_error, lambda: False)
 
 
-def queue_dependency(info: QueueInfo, link: QueueLink | None = None) -> Dependency:
+def queue_dependency(info: QueueInfo, proxy: QueueProxy | None = None) -> Dependency:
     """Return the dependency on a queue's leader. It fails with 541, as RabbitMQ's quorum queues do.
 
     It must not fail with 404: clients take that for a missing queue, and some then delete and declare it.
     """
     name = f"queue '{info.name}' in vhost '{info.vhost}'"
-    return Dependency(name, errors.internal_error, lambda: link is not None and link.leader is not None)
+    return Dependency(name, errors.internal_error, lambda: proxy is not None and proxy.leader is not None)
 
 
 def fenced_error(info: QueueInfo, *, is_deletion: bool = False) -> AmqpError:

@@ -70,7 +70,12 @@ class Revocation:
         elif connection.is_running and not _has_remote_permissions(connection):
             self._reviews[connection] = False
             self._slice.run(
-                partial(connection.call_isolated, self._continue_review, connection, self._steps(connection)),
+                partial(
+                    connection.call_isolated,
+                    self._continue_permission_check,
+                    connection,
+                    self._steps(connection),
+                ),
                 vhost=connection.vhost,
             )
 
@@ -125,13 +130,13 @@ class Revocation:
             return f"access to vhost '{vhost}' was revoked for user '{name}'"
         return ""
 
-    def _continue_review(self, connection: ClientConnection, steps: Steps) -> None:
+    def _continue_permission_check(self, connection: ClientConnection, steps: Steps) -> None:
         if connection not in self._reviews:
             return
         for _ in steps:
             if self._slice.is_over:
                 self._slice.defer(
-                    partial(connection.call_isolated, self._continue_review, connection, steps),
+                    partial(connection.call_isolated, self._continue_permission_check, connection, steps),
                     self,
                     connection.vhost,
                 )

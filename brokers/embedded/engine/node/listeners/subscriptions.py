@@ -25,8 +25,8 @@ from brokers.embedded.engine.core.metadata.handlers.names import (
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.stream import check_reader
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.stream import check_reader
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
 from brokers.embedded.engine.node.listeners.requests import (
@@ -88,7 +88,7 @@ class Subscriptions:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
             check_consumer(info, method.exclusive, consumer.arguments)
             check_reader(info, consumer, self._queues.clock())
-            link = self._available_link(info)
+            proxy = self._available_proxy(info)
         except AmqpError as error:
             retry = partial(self._consume, request, consumer, method)
             request.refuse(error, partial(self._with_queue, request, consumer.channel, method.queue, retry))
@@ -96,15 +96,15 @@ class Subscriptions:
 
         def on_attached(in_use: bool | None) -> None:
             if in_use is None:
-                done(fenced_error(info) if link.crashed else errors.no_queue(info.name, info.vhost))
+                done(fenced_error(info) if proxy.crashed else errors.no_queue(info.name, info.vhost))
             elif in_use:
                 done(errors.exclusive_use(info.name, info.vhost))
             else:
                 self._activity.record("consumes", consumer.channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
-        request.wait_for(queue_dependency(info, link), lambda: link.consumers.release(consumer))
-        link.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
+        request.wait_for(queue_dependency(info, proxy), lambda: proxy.consumers.release(consumer))
+        proxy.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
 
     def get(
         self,
@@ -125,55 +125,55 @@ class Subscriptions:
         try:
             info = get_readable_queue(self._metadata, context, resolve_queue_name(context, method.queue))
             check_not_stream(info, "basic.get")
-            link = self._available_link(info)
+            proxy = self._available_proxy(info)
         except AmqpError as error:
             retry = partial(self._get, request, channel, method, create_holder)
             request.refuse(error, partial(self._with_queue, request, channel, method.queue, retry))
             return
-        holder = None if method.no_ack else link.consumers.holders.get(channel)
+        holder = None if method.no_ack else proxy.consumers.holders.get(channel)
         if holder is None:
             holder = create_holder()
-            holder.queue, holder.handle = link, self._next_consumer_id()
+            holder.queue, holder.handle = proxy, self._next_consumer_id()
 
         def on_result(delivery: Delivery | None, ready: int) -> None:
-            if link.crashed:
+            if proxy.crashed:
                 done(fenced_error(info))
                 return
             if delivery is not None and not method.no_ack:
-                link.consumers.hold(holder)
+                proxy.consumers.hold(holder)
             done(delivery, ready, holder)
 
-        request.wait_for(queue_dependency(info, link), lambda: link.consumers.cancel_get(holder))
-        link.consumers.get(holder, method.no_ack, request.step(on_result))
+        request.wait_for(queue_dependency(info, proxy), lambda: proxy.consumers.cancel_get(holder))
+        proxy.consumers.get(holder, method.no_ack, request.step(on_result))
 
     def cancel(self, consumer: ClientConsumer) -> None:
         if self._replies.is_reply_consumer(consumer):
             self._replies.forget(consumer.channel)
-        elif (link := self._current_link(consumer)) is not None:
-            link.consumers.cancel(consumer)
-            self._on_consumer_released(consumer.channel.connection, link)
+        elif (proxy := self._current_proxy(consumer)) is not None:
+            proxy.consumers.cancel(consumer)
+            self._on_consumer_released(consumer.channel.connection, proxy)
 
     def release(self, channel: ClientChannel, consumers: Sequence[ClientConsumer]) -> None:
         """Remove a closing channel's consumers from their queues."""
-        released: dict[QueueLink, bool] = {}
+        released: dict[QueueProxy, bool] = {}
         for consumer in consumers:
-            if consumer.handle is not None and (link := self._current_link(consumer)) is not None:
-                link.consumers.release(consumer)
-                released[link] = released.get(link, False) or not consumer.is_get_holder
-        for link, consumed in released.items():
-            self._on_consumer_released(channel.connection, link, consumed)
+            if consumer.handle is not None and (proxy := self._current_proxy(consumer)) is not None:
+                proxy.consumers.release(consumer)
+                released[proxy] = released.get(proxy, False) or not consumer.is_get_holder
+        for proxy, consumed in released.items():
+            self._on_consumer_released(channel.connection, proxy, consumed)
 
     def _on_consumer_released(
-        self, connection: ClientConnection, link: QueueLink, consumed: bool = True
+        self, connection: ClientConnection, proxy: QueueProxy, consumed: bool = True
     ) -> None:
         """Delay the connection's next close-ok or cancel-ok until the queue's leader has removed its consumer.
 
         If the connection was the last consumer of an auto-delete queue, also wait for the deletion.
         """
-        info = self._metadata.state.by_group.get(link.group)
+        info = self._metadata.state.by_group.get(proxy.group)
         if info is not None and consumed:
             self._activity.record("left", connection, info)
-        if info is None or (link.leader is None and not info.auto_delete):
+        if info is None or (proxy.leader is None and not info.auto_delete):
             return
         may_auto_delete = info.auto_delete and consumed
         finish = self._topology.cleanups.begin(connection).finish
@@ -182,11 +182,11 @@ class Subscriptions:
             if may_auto_delete and ready is not None and not consumers:
                 # If the leader has closed the queue by now, this is answered only by the deletion. It keeps the
                 # queue for consumers on unreachable nodes.
-                link.requests.count_or_purge(False, finish)
+                proxy.requests.count_or_purge(False, finish)
             else:
                 finish()
 
-        link.requests.count_or_purge(False, answered)
+        proxy.requests.count_or_purge(False, answered)
 
     def _with_queue(
         self, request: Request, channel: ClientChannel, queue: str, proceed: Callable[[], None]
@@ -204,20 +204,20 @@ class Subscriptions:
                 return
         self._topology.with_lease(request, _ANY_QUEUE, proceed)
 
-    def _available_link(self, info: QueueInfo) -> QueueLink:
-        """Return this node's session with a queue's leader.
+    def _available_proxy(self, info: QueueInfo) -> QueueProxy:
+        """Return this node's proxy of a queue.
 
         Raise ``AmqpError`` 541 if no replica can serve the queue.
         """
-        link = self._queues.link(info)
-        if link.crashed:
+        proxy = self._queues.proxy(info)
+        if proxy.crashed:
             raise fenced_error(info)
-        return link
+        return proxy
 
     def _next_consumer_id(self) -> int:
         self._next_consumer += 1
         return self._next_consumer
 
-    def _current_link(self, consumer: ClientConsumer) -> QueueLink | None:
-        link: QueueLink | None = getattr(consumer, "queue", None)
-        return link if link is not None and self._queues.links.get(link.group) is link else None
+    def _current_proxy(self, consumer: ClientConsumer) -> QueueProxy | None:
+        proxy: QueueProxy | None = getattr(consumer, "queue", None)
+        return proxy if proxy is not None and self._queues.proxies.get(proxy.group) is proxy else None

@@ -15,11 +15,11 @@ from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.core.routing.router import static_route
-from brokers.embedded.engine.core.session.link import QueueLink
 
 MAX_CACHED_ROUTES = 1024
 MAX_HEADER_BYTES = 64 << 10
@@ -33,16 +33,16 @@ _log = logging.getLogger(__name__)
 class SystemPublisher:
     """Publishes to one system exchange at most once, without confirms. It never blocks or fails a client.
 
-    ``description`` names the feature in the log. ``link(queue)`` returns this node's session with a queue's leader.
+    ``description`` names the feature in the log. ``proxy(queue)`` returns this node's proxy of a queue.
     """
 
     def __init__(
-        self, exchange: str, description: str, metadata: Metadata, link: Callable[[QueueInfo], QueueLink]
+        self, exchange: str, description: str, metadata: Metadata, proxy: Callable[[QueueInfo], QueueProxy]
     ) -> None:
         self._exchange = exchange
         self._description = description
         self._metadata = metadata
-        self._link = link
+        self._proxy = proxy
         self._generation = metadata.generation
         self._routes: dict[tuple[str, str], tuple[QueueInfo, ...] | None] = {}
         """Results of ``static_route`` by vhost and routing key, valid for ``_generation``."""
@@ -73,10 +73,10 @@ class SystemPublisher:
                 queues = static_queues or find_queues(
                     virtual_host, self._exchange, key, lazy_headers(header), budget=budget
                 )
-                for link in map(self._link, queues):
+                for proxy in map(self._proxy, queues):
                     # A stalled queue must not hold up clients or fill the memory.
-                    if not link.is_congested:
-                        link.publishes.add(None, 0, route, header, body)
+                    if not proxy.is_congested:
+                        proxy.publishes.add(None, 0, route, header, body)
         except WorkLimitExceeded as error:
             if vhost not in self._reported_vhosts:
                 self._reported_vhosts.add(vhost)

@@ -46,7 +46,7 @@ from brokers.embedded.engine.node.listeners.requests import (
 from brokers.environment import env
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.shares import Shares
 
@@ -67,7 +67,7 @@ class TopologyRequests:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         service: MetadataService,
         queues: Queues,
         replies: DirectReplies,
@@ -330,7 +330,7 @@ class TopologyRequests:
 
     def _query_leader(self, request: Request, query: QueueRequest, retry: Callable[[], None]) -> None:
         info = query.info
-        link = self._queues.link(info)
+        proxy = self._queues.proxy(info)
         replica = self._queues.replicas.get(info.group)
 
         def is_optional() -> bool:
@@ -346,15 +346,15 @@ class TopologyRequests:
 
         def fall_back(waited_s: float) -> None:
             has_majority = 2 * len(set(info.members) & set(self._live_nodes())) > len(info.members)
-            is_overdue = not has_majority or (link.leader is None and waited_s >= COUNT_TIMEOUT_S)
+            is_overdue = not has_majority or (proxy.leader is None and waited_s >= COUNT_TIMEOUT_S)
             if is_overdue and is_optional() and self._lease.is_valid():
                 request.withdraw()
                 proceed_without_leader()
 
         def answer(messages: int | None, consumers: int) -> None:
-            if link.crashed and is_optional():
+            if proxy.crashed and is_optional():
                 proceed_without_leader()
-            elif link.crashed:
+            elif proxy.crashed:
                 request.finish(
                     fenced_error(info, is_deletion=query.action == "close" or info.type == DELAY_QUEUE)
                 )
@@ -375,19 +375,19 @@ class TopologyRequests:
                     )
                 self._execute(request, query.then(messages, consumers), retry)
 
-        if link.crashed:
+        if proxy.crashed:
             answer(0, 0)
             return
-        if link.leader is None and query.action == "close" and is_optional():
+        if proxy.leader is None and query.action == "close" and is_optional():
             proceed_without_leader()
             return
         if query.action == "close":
-            number = link.requests.close(query.if_unused, query.if_empty, request.step(answer))
+            number = proxy.requests.close(query.if_unused, query.if_empty, request.step(answer))
         else:
-            number = link.requests.count_or_purge(query.action == "purge", request.step(answer))
+            number = proxy.requests.count_or_purge(query.action == "purge", request.step(answer))
         request.wait_for(
-            queue_dependency(info, link),
-            lambda: self._running_time() if link.requests.withdraw(number) else None,
+            queue_dependency(info, proxy),
+            lambda: self._running_time() if proxy.requests.withdraw(number) else None,
         )
         request.fall_back = fall_back
 

@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.node.pacing import Pacer
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
 
 QUIET_MS = 2 * MAX_SKEW_MS
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 async def resolve_doubts(
-    cluster: ClusterLayer, retained: RetainedCopies, vhost: str, order: RetainedOrder
+    cluster: ClusterComponents, retained: RetainedCopies, vhost: str, order: RetainedOrder
 ) -> None:
     """Return when a queue has no more doubts."""
     pause_s, pacer = MIN_PAUSE_S, Pacer()
@@ -80,7 +80,7 @@ async def resolve_doubts(
         pause_s = min(MAX_PAUSE_S, 2 * pause_s) if has_failed else MIN_PAUSE_S
 
 
-async def _correct(cluster: ClusterLayer, command: api.CorrectRetained) -> list[str]:
+async def _correct(cluster: ClusterComponents, command: api.CorrectRetained) -> list[str]:
     """Return the sessions for which the command must be repeated."""
     try:
         return await cluster.calls.call_node(cluster.local.me.id, command)

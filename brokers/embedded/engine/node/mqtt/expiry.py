@@ -15,7 +15,7 @@ from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.mqtt.sessions import MqttSessions
     from brokers.embedded.engine.node.queues.manager import Queues
 
@@ -31,7 +31,7 @@ class SessionExpiry:
     """Checks sessions when they change, when a deadline is due, and when the set of live processes changes."""
 
     def __init__(
-        self, cluster: ClusterLayer, queues: Queues, lost_nodes: LostNodes, sessions: MqttSessions
+        self, cluster: ClusterComponents, queues: Queues, lost_nodes: LostNodes, sessions: MqttSessions
     ) -> None:
         self._cluster, self._lost_nodes, self._sessions = cluster, lost_nodes, sessions
         self._wills = Wills(

@@ -14,7 +14,7 @@ from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.vhost import VHost
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
@@ -26,7 +26,7 @@ SWEEP_INTERVAL_S = 60.0
 
 
 class Orphans:
-    def __init__(self, cluster: ClusterLayer, queues: Queues) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues) -> None:
         self._metadata, self._scheduler, self._lease = cluster.metadata, cluster.scheduler, cluster.lease
         self._transient_queue = topics.get_transient_queue(cluster.local.me.name)
         self._queues, self._clock = queues, cluster.clock

@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
     from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
 
 SUBACK_TIMEOUT_S = 1.0
 """Maximum time that SUBACK waits for the first page, if the retained messages can be read."""
@@ -85,7 +85,7 @@ class _Feed:
 class RetainedCopies:
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         lost_nodes: LostNodes,
         start_task: Callable[[Coroutine[None, None, None]], None],
     ) -> None:

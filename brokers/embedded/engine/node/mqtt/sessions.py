@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
     from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.broker import NodeBroker
     from brokers.embedded.engine.node.queues.manager import Queues
 
@@ -70,7 +70,7 @@ class MqttSessions:
     """Commits the session changes of this node's clients in batches, and closes superseded connections."""
 
     def __init__(
-        self, cluster: ClusterLayer, broker: NodeBroker, queues: Queues, lost_nodes: LostNodes
+        self, cluster: ClusterComponents, broker: NodeBroker, queues: Queues, lost_nodes: LostNodes
     ) -> None:
         anonymous_login = env.MQ_ANONYMOUS_USER, env.MQ_ANONYMOUS_PASSWORD
         self.settings = MqttSettings(

@@ -20,13 +20,13 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, packets
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, swap_separators, unqualify_client_id
 from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, Version
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
-from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.queues.forwarder import Attempt, Forwarder
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.5, 8.0
@@ -63,7 +63,7 @@ class Wills(Forwarder[DueWill]):
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         queues: Queues,
         start_task: Callable[[Coroutine[None, None, None]], None],
         has_duties: Callable[[], bool],
@@ -120,10 +120,10 @@ class Wills(Forwarder[DueWill]):
             self._on_done(due, True)
             return
         by_group = metadata.state.by_group
-        links = [self._queues.link(by_group[group]) for group in due.groups if group in by_group]
+        proxies = [self._queues.proxy(by_group[group]) for group in due.groups if group in by_group]
         # The unique key lets the queues drop the next leader's repetition.
         route = join_route(will.exchange, key)
-        self.forward(due, links, route, due.header, will.payload, unique_keys=[will.id.encode()])
+        self.forward(due, proxies, route, due.header, will.payload, unique_keys=[will.id.encode()])
         self._cluster.scheduler.wake()
 
     def _route(self, due: DueWill, key: str) -> None:
@@ -139,15 +139,15 @@ class Wills(Forwarder[DueWill]):
             queues.append(vhost.queues[RETAINED_QUEUE])
         due.groups = tuple(dict.fromkeys(queue.group for queue in queues))
 
-    def is_final(self, link: QueueLink) -> bool:
+    def is_final(self, proxy: QueueProxy) -> bool:
         # Each retry would produce another dead letter.
-        return link.settings.dead_letters_rejected_publishes and not link.crashed
+        return proxy.settings.dead_letters_rejected_publishes and not proxy.crashed
 
     def _finish(self, attempt: Attempt[DueWill]) -> bool:
         due, rejected = attempt.receipt, attempt.rejected
         if rejected and not due.pause_s:
             _log.warning("%s waits for queue %r, which is full or fenced", due, rejected[0].name)
-        due.groups = tuple(link.group for link in rejected)
+        due.groups = tuple(proxy.group for proxy in rejected)
         return not rejected
 
     def _on_stored(self, wills: list[DueWill]) -> None:

@@ -22,12 +22,15 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import (
+    MAX_UNROUTABLE_DELAY_MS,
+    PendingDeadLetter,
+)
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
-from brokers.embedded.engine.core.session.expiry_and_limits import MAX_UNROUTABLE_DELAY_MS, PendingDeadLetter
-from brokers.embedded.engine.core.session.leader import QueueLeader
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.forwarder import Forwarder, RetryingForwarder
@@ -45,7 +48,7 @@ class DeadLettering:
     def __init__(
         self,
         metadata: Metadata,
-        link: Callable[[QueueInfo], QueueLink],
+        proxy: Callable[[QueueInfo], QueueProxy],
         mark: Callable[[QueueLeader], None],
         guard: Callable[[int], QueueFaultGuard],
         taps: ExchangeTaps,
@@ -54,7 +57,7 @@ class DeadLettering:
         self._clock = clock
         self._metadata = metadata
         self._taps = taps
-        self._link = link
+        self._proxy = proxy
         self._mark = mark
         self._guard = guard
         self._publishers: dict[int, DeadLetterPublisher] = {}
@@ -124,10 +127,10 @@ class DeadLettering:
             for queue in queues
             if queue.type == DELAY_QUEUE or not is_cycle(queue.name, dead_letter.deaths)
         ]
-        position, links = message.position, [self._link(queue) for queue in targets]
+        position, proxies = message.position, [self._proxy(queue) for queue in targets]
         if position is not None:
-            links = publisher.forwarder.omit_stored(position, links)
-        if publisher.forwarder.must_wait(links):
+            proxies = publisher.forwarder.omit_stored(position, proxies)
+        if publisher.forwarder.must_wait(proxies):
             # A publish that the queue has rejected is not stored, and its publisher has received a nack.
             publisher.leader.limits.wait_for_forwarder(RETRY_DELAY_MS, position)
             return
@@ -141,9 +144,9 @@ class DeadLettering:
         if not targets and (position is None or queues or not settings.keeps_unroutable):
             publisher.leader.limits.count_discards("no_route", 1)
         if position is None:
-            publisher.unstored.forward(None, links, dead_letter.route, dead_letter.header, message.body)
+            publisher.unstored.forward(None, proxies, dead_letter.route, dead_letter.header, message.body)
         elif queues or not settings.keeps_unroutable:
-            publisher.forwarder.send(position, links, dead_letter.route, dead_letter.header, message.body)
+            publisher.forwarder.send(position, proxies, dead_letter.route, dead_letter.header, message.body)
         else:
             publisher.report_once("no queue is bound to its dead-letter exchange with the routing key")
             delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)

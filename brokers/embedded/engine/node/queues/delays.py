@@ -2,7 +2,7 @@
 
 Delayed messages are stored in a replicated queue (``topology.DELAY_QUEUE``). A message is due at its log
 timestamp plus ``x-delay``, so every leader computes the same time. A due message is routed by the exchange's
-bindings, published through this node's links, and settled when all target queues have committed it. A
+bindings, published through this node's proxies, and settled when all target queues have committed it. A
 failover can therefore duplicate it but cannot lose it. A message that exceeds the routing budget stays in the
 exchange and is retried.
 """
@@ -24,11 +24,11 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import SettleOutcome, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.routing.consistent_hash import MessageHeaders
 from brokers.embedded.engine.core.routing.delayed import DELAY_HEADER, parse_delay
 from brokers.embedded.engine.core.routing.router import BCC, sender_routes
 from brokers.embedded.engine.core.routing.router import route as find_queues
-from brokers.embedded.engine.core.session.leader import QueueLeader
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
 from brokers.embedded.engine.node.queues.forwarder import RetryingForwarder
 from brokers.embedded.engine.node.queues.manager import Queues
@@ -235,13 +235,13 @@ class DelayReleaser:
             targets = find_queues(
                 vhost, self._info.name, key, lambda: message_headers, extra_keys, origin=origin
             )
-        links = self._forwarder.omit_stored(position, [self._queues.link(queue) for queue in targets])
-        if self._forwarder.must_wait(links):
+        proxies = self._forwarder.omit_stored(position, [self._queues.proxy(queue) for queue in targets])
+        if self._forwarder.must_wait(proxies):
             # Messages for other queues go first, and the pause limits how often a backlog is read in vain.
             self._schedule.add(now + RETRY_DELAY_MS, position)
             self._restricted_until = now + len(body) // RESTRICTED_BYTES_PER_MS
             return
-        self._forwarder.send(position, links, route, header, body)
+        self._forwarder.send(position, proxies, route, header, body)
 
     def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:

@@ -1,7 +1,7 @@
 """Fault isolation: an exception in the work for one queue affects only that queue.
 
 All such work runs inside ``Fences.guard``. After a fault in a queue's leader, the leader is restarted, and
-the links resend the state that is not in the log. If the fault recurs, or an entry cannot be applied, this
+the proxies resend the state that is not in the log. If the fault recurs, or an entry cannot be applied, this
 node's replica is *fenced*. A fenced replica votes, and stores and acknowledges entries. It does not apply
 entries, serve the queue or take snapshots, so its log and last snapshot stay intact for a release that can
 read them. If it is elected, it transfers leadership to an unfenced replica (``draining.py``). Restarting the

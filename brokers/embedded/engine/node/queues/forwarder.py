@@ -15,9 +15,9 @@ from brokers.embedded.engine.core.queue.forwarding import (
     Forwarding,
     StoredCopies,
 )
-from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import VhostBacklog
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
 
 Receipt = TypeVar("Receipt")
 
@@ -42,9 +42,9 @@ class Attempt(Generic[Receipt]):
     backlog: VhostBacklog
     size: int
     unanswered: int
-    accepted: list[QueueLink] = field(default_factory=list)
-    rejected: list[QueueLink] = field(default_factory=list)
-    deleted: list[QueueLink] = field(default_factory=list)
+    accepted: list[QueueProxy] = field(default_factory=list)
+    rejected: list[QueueProxy] = field(default_factory=list)
+    deleted: list[QueueProxy] = field(default_factory=list)
 
 
 @dataclass(eq=False, slots=True)
@@ -52,7 +52,7 @@ class _TargetSink(Generic[Receipt]):
     """Implements ``client.ConfirmSink``: reports which queue has answered."""
 
     forwarder: Forwarder[Receipt]
-    link: QueueLink
+    proxy: QueueProxy
     unanswered: int = 0
 
     def on_acked(self, first: int, last: int) -> None:
@@ -60,7 +60,7 @@ class _TargetSink(Generic[Receipt]):
 
     def on_nacked(self, first: int, last: int) -> None:
         # Decided now, because a fence can be lifted before the other queues answer.
-        if self.forwarder.is_final(self.link):
+        if self.forwarder.is_final(self.proxy):
             self.on_acked(first, last)
         else:
             self.forwarder.answer(self, first, last, lambda attempt: attempt.rejected)
@@ -93,7 +93,7 @@ class Forwarder(Generic[Receipt]):
         self._on_confirmed = on_confirmed
         self._on_rejected = on_rejected
         self._frees_space = frees_space
-        self._sinks: dict[QueueLink, _TargetSink[Receipt]] = {}
+        self._sinks: dict[QueueProxy, _TargetSink[Receipt]] = {}
         self._tag = 0
         self.in_flight_bytes = 0
 
@@ -105,19 +105,19 @@ class Forwarder(Generic[Receipt]):
         room = VHOST_WINDOWS * backlog.node.window_bytes - backlog.forwarded_bytes
         return self.in_flight_bytes < min(MAX_IN_FLIGHT_BYTES, room // 2)
 
-    def must_wait(self, links: Sequence[QueueLink]) -> bool:
+    def must_wait(self, proxies: Sequence[QueueProxy]) -> bool:
         """Return whether the source should keep a message for now, because a target is over its share.
 
         A message may always move to one durable queue, because it then leaves the same space behind.
         """
-        if len(links) == 1 and links[0].publishes.is_durable and links[0].publishes.copier is None:
+        if len(proxies) == 1 and proxies[0].publishes.is_durable and proxies[0].publishes.copier is None:
             return False
-        return any(link.publishes.restriction for link in links)
+        return any(proxy.publishes.restriction for proxy in proxies)
 
     def forward(
         self,
         receipt: Receipt,
-        links: Sequence[QueueLink],
+        proxies: Sequence[QueueProxy],
         route: bytes,
         header: bytes,
         body: bytes | memoryview,
@@ -125,40 +125,40 @@ class Forwarder(Generic[Receipt]):
         unique_keys: Sequence[bytes] = (),
         is_copy: bool = False,
     ) -> None:
-        """Publish a message to the queues of ``links``. Without any, it is confirmed immediately.
+        """Publish a message to the queues of ``proxies``. Without any, it is confirmed immediately.
 
-        For the keyword arguments, see ``LinkPublishes.add_unique`` and ``LinkPublishes.add``.
+        For the keyword arguments, see ``ProxyPublishes.add_unique`` and ``ProxyPublishes.add``.
         """
-        if not links:
+        if not proxies:
             self._on_confirmed([receipt])
             return
         tag = self._tag = self._tag + 1
-        size = len(header) + len(body) + MESSAGE_OVERHEAD_BYTES + TARGET_OVERHEAD_BYTES * (len(links) - 1)
-        backlog = links[0].publishes.backlog
-        self.in_flight[tag] = Attempt(receipt, backlog, size, len(links))
+        size = len(header) + len(body) + MESSAGE_OVERHEAD_BYTES + TARGET_OVERHEAD_BYTES * (len(proxies) - 1)
+        backlog = proxies[0].publishes.backlog
+        self.in_flight[tag] = Attempt(receipt, backlog, size, len(proxies))
         self.in_flight_bytes += size
         backlog.forwarded_bytes += size
-        for link in links:
-            link.publishes.has_internal_messages |= self._frees_space
-            link.publishes.has_internal_copies |= len(links) > 1
-            sink = self._sinks.get(link) or self._sinks.setdefault(link, _TargetSink(self, link))
+        for proxy in proxies:
+            proxy.publishes.has_internal_messages |= self._frees_space
+            proxy.publishes.has_internal_copies |= len(proxies) > 1
+            sink = self._sinks.get(proxy) or self._sinks.setdefault(proxy, _TargetSink(self, proxy))
             sink.unanswered += 1
-            if keys := unique_keys or self._get_keys(receipt, link):
-                link.publishes.add_unique(sink, tag, route, header, body, keys)
-            elif self._needs_stored_overflow(link):
-                link.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body)
+            if keys := unique_keys or self._get_keys(receipt, proxy):
+                proxy.publishes.add_unique(sink, tag, route, header, body, keys)
+            elif self._needs_stored_overflow(proxy):
+                proxy.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body)
             else:
-                link.publishes.add(sink, tag, route, header, body, is_copy)
+                proxy.publishes.add(sink, tag, route, header, body, is_copy)
 
-    def is_final(self, link: QueueLink) -> bool:
-        """Return whether a rejection by the queue of ``link`` counts as a confirm, and so is not retried."""
+    def is_final(self, proxy: QueueProxy) -> bool:
+        """Return whether a rejection by the queue of ``proxy`` counts as a confirm, and so is not retried."""
         return False
 
-    def _needs_stored_overflow(self, link: QueueLink) -> bool:
+    def _needs_stored_overflow(self, proxy: QueueProxy) -> bool:
         """Return whether the queue must store a message that does not fit, until it has dead-lettered it."""
         return False
 
-    def _get_keys(self, receipt: Receipt, link: QueueLink) -> Sequence[bytes]:
+    def _get_keys(self, receipt: Receipt, proxy: QueueProxy) -> Sequence[bytes]:
         return ()
 
     def answer(
@@ -166,17 +166,17 @@ class Forwarder(Generic[Receipt]):
         sink: _TargetSink[Receipt],
         first: int,
         last: int,
-        select: Callable[[Attempt[Receipt]], list[QueueLink]],
+        select: Callable[[Attempt[Receipt]], list[QueueProxy]],
     ) -> None:
         """Record one queue's answer for the tags ``first`` to ``last`` in the list that ``select`` returns."""
         sink.unanswered -= last - first + 1
         if not sink.unanswered:
-            del self._sinks[sink.link]
+            del self._sinks[sink.proxy]
         confirmed: list[Receipt] = []
         rejected: list[Receipt] = []
         for tag in range(first, last + 1):
             attempt = self.in_flight[tag]
-            select(attempt).append(sink.link)
+            select(attempt).append(sink.proxy)
             attempt.unanswered -= 1
             if not attempt.unanswered:
                 del self.in_flight[tag]
@@ -210,23 +210,23 @@ class PositionForwarder(Forwarder[int]):
         super().__init__(on_confirmed, on_rejected, frees_space=frees_space)
         self._copies = copies
 
-    def omit_stored(self, position: int, links: Sequence[QueueLink]) -> list[QueueLink]:
-        """Return the ``links`` whose queues have no copy of the message yet."""
-        return [link for link in links if not self._copies.has(link.group, position)]
+    def omit_stored(self, position: int, proxies: Sequence[QueueProxy]) -> list[QueueProxy]:
+        """Return the ``proxies`` whose queues have no copy of the message yet."""
+        return [proxy for proxy in proxies if not self._copies.has(proxy.group, position)]
 
-    def is_final(self, link: QueueLink) -> bool:
+    def is_final(self, proxy: QueueProxy) -> bool:
         # An MQTT session queue would produce another dead letter for each retry.
-        is_session_queue = link.publishes.copier is not None
-        return is_session_queue and link.settings.dead_letters_rejected_publishes and not link.crashed
+        is_session_queue = proxy.publishes.copier is not None
+        return is_session_queue and proxy.settings.dead_letters_rejected_publishes and not proxy.crashed
 
-    def _needs_stored_overflow(self, link: QueueLink) -> bool:
-        return link.settings.dead_letters_rejected_publishes and link.publishes.copier is None
+    def _needs_stored_overflow(self, proxy: QueueProxy) -> bool:
+        return proxy.settings.dead_letters_rejected_publishes and proxy.publishes.copier is None
 
     def _finish(self, attempt: Attempt[int]) -> bool:
         is_confirmed = self._is_complete(attempt)
         if not is_confirmed:
-            for link in attempt.accepted:
-                self._copies.add(link.group, attempt.receipt, attempt.receipt + 1)
+            for proxy in attempt.accepted:
+                self._copies.add(proxy.group, attempt.receipt, attempt.receipt + 1)
         return is_confirmed
 
     def _is_complete(self, attempt: Attempt[int]) -> bool:
@@ -267,16 +267,21 @@ class RetryingForwarder(PositionForwarder):
         self._key_prefix = secrets.token_bytes(8)
 
     def send(
-        self, position: int, links: Sequence[QueueLink], route: bytes, header: bytes, body: bytes | memoryview
+        self,
+        position: int,
+        proxies: Sequence[QueueProxy],
+        route: bytes,
+        header: bytes,
+        body: bytes | memoryview,
     ) -> None:
-        """Forward a message to ``links``, which ``omit_stored`` has returned. It waits for the blocked ones."""
+        """Forward a message to ``proxies``, which ``omit_stored`` has returned. It waits for the blocked ones."""
         ready = []
-        for link in links:
-            if link.group in self._blocked and link.group != self._retried_group:
-                self._blocked[link.group].waiting.add(position, position + 1)
+        for proxy in proxies:
+            if proxy.group in self._blocked and proxy.group != self._retried_group:
+                self._blocked[proxy.group].waiting.add(position, position + 1)
             else:
-                ready.append(link)
-        if self._retried_group is not None and any(link.group == self._retried_group for link in ready):
+                ready.append(proxy)
+        if self._retried_group is not None and any(proxy.group == self._retried_group for proxy in ready):
             self._blocked[self._retried_group].credit -= 1
             self._retried_group = None
         if ready:
@@ -314,37 +319,39 @@ class RetryingForwarder(PositionForwarder):
         position = target.find_next(self._clock()) if target.credit > 0 else None
         return None if position in self.sending else position
 
-    def _get_keys(self, receipt: int, link: QueueLink) -> Sequence[bytes]:
+    def _get_keys(self, receipt: int, proxy: QueueProxy) -> Sequence[bytes]:
         # A full MQTT session queue can store the copies for some recipients and reject the others.
-        is_divisible = link.publishes.copier is not None and link.settings.rejects_publishes
+        is_divisible = proxy.publishes.copier is not None and proxy.settings.rejects_publishes
         return [b"%s%d" % (self._key_prefix, receipt)] if is_divisible else ()
 
-    def is_final(self, link: QueueLink) -> bool:
-        return super().is_final(link) or not (self.retries_when_full or link.crashed)
+    def is_final(self, proxy: QueueProxy) -> bool:
+        return super().is_final(proxy) or not (self.retries_when_full or proxy.crashed)
 
     def _is_complete(self, attempt: Attempt[int]) -> bool:
         position = attempt.receipt
         self.sending.remove(position)
-        for link in attempt.accepted:
-            if link.group in self._blocked:
-                self._blocked[link.group].on_accepted()
-                self._unblock_if_drained(link.group)
+        for proxy in attempt.accepted:
+            if proxy.group in self._blocked:
+                self._blocked[proxy.group].on_accepted()
+                self._unblock_if_drained(proxy.group)
         # The retry for a deleted queue routes the message again, and so finds any queue that has replaced it.
-        for link in attempt.rejected + attempt.deleted:
-            self._block(link, position)
+        for proxy in attempt.rejected + attempt.deleted:
+            self._block(proxy, position)
         return not self._forwarding.is_waiting(position)
 
-    def _block(self, link: QueueLink, position: int) -> None:
-        target = self._blocked.get(link.group) or self._blocked.setdefault(
-            link.group, BlockedTarget(link.name)
+    def _block(self, proxy: QueueProxy, position: int) -> None:
+        target = self._blocked.get(proxy.group) or self._blocked.setdefault(
+            proxy.group, BlockedTarget(proxy.name)
         )
-        depends_on_message = link.settings.max_bytes is not None or link.publishes.copier is not None
-        target.on_rejected(position, self._clock(), may_accept_others=depends_on_message and not link.crashed)
+        depends_on_message = proxy.settings.max_bytes is not None or proxy.publishes.copier is not None
+        target.on_rejected(
+            position, self._clock(), may_accept_others=depends_on_message and not proxy.crashed
+        )
         if target.delay >= REPORT_DELAY_MS and not target.was_reported:
             target.was_reported = True
             _log.warning(
                 "%s wait for queue '%s', which is %s; they are kept and retried until it accepts them",
-                *(self._description, link.name, "fenced" if link.crashed else "full"),
+                *(self._description, proxy.name, "fenced" if proxy.crashed else "full"),
             )
 
     def _unblock_if_drained(self, group: int) -> None:

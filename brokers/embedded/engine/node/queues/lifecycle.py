@@ -13,9 +13,9 @@ from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.topics import is_mqtt_queue
 from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt, resolve_settings
-from brokers.embedded.engine.core.session.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.node.cluster.membership import Memberships
-from brokers.embedded.engine.node.layers import ClusterLayer, MessagingLayer
+from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
 from brokers.embedded.engine.node.queues.delays import Delays
 from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
@@ -30,8 +30,8 @@ class QueueLifecycle:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
-        messaging: MessagingLayer,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
         replica_store: ReplicaStore,
         delays: Delays,
         dead_letters: DeadLettering,
@@ -166,11 +166,11 @@ class QueueLifecycle:
     def close_crashed(self) -> None:
         """Cancel the consumers and fail the requests of queues that no replica can serve."""
         for group in self._queues.fences.groups:
-            info, link = self._metadata.state.by_group.get(group), self._queues.links.get(group)
-            if info is None or link is None or link.crashed:
+            info, proxy = self._metadata.state.by_group.get(group), self._queues.proxies.get(group)
+            if info is None or proxy is None or proxy.crashed:
                 continue
             if self._queues.fences.is_unavailable(info, self._directory.live_nodes()):
-                self._sockets.cancel_consumers(link.on_queue_closed(crashed=True))
+                self._sockets.cancel_consumers(proxy.on_queue_closed(crashed=True))
 
     def on_dead_letters(self, leader: QueueLeader) -> None:
         """Publish the dead letters of a queue that this node leads."""
@@ -178,7 +178,7 @@ class QueueLifecycle:
         if info is not None:
             self._dead_letters.send(leader, self._queues.get_backlog(info.vhost))
 
-    def on_link_lost(self, group: int) -> None:
+    def on_proxy_lost(self, group: int) -> None:
         """Disconnect the vhost's local clients, because an error has corrupted a queue's consumer state."""
         info = self._metadata.state.by_group.get(group)
         if info is not None:

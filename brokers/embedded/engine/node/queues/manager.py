@@ -1,6 +1,6 @@
-"""The queues as seen from this node: its local replicas, and a *link* for each queue that its clients use.
+"""The queues as seen from this node: its local replicas, and a *proxy* for each queue that its clients use.
 
-A link (``QueueLink``) is this node's session with the queue's leader. They exchange *session messages*, such as
+A proxy (``QueueProxy``) and the queue's leader exchange *queue protocol messages*, such as
 publishes, deliveries and acks, which stay within the node if it leads the queue itself. A new leader announces
 itself to every node with a ``Hello`` message.
 """
@@ -35,17 +35,17 @@ from brokers.embedded.engine.core.queue.entries import EntryLost, encode_jump
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.standby_entries import encode_promote
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.codec import decode, encode
+from brokers.embedded.engine.core.queue_protocol.copies import Copier
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishBacklog, VhostBacklog
+from brokers.embedded.engine.core.queue_protocol.recorder import encode_consumer_identity
 from brokers.embedded.engine.core.raft.records import KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
-from brokers.embedded.engine.core.session import messages as m
-from brokers.embedded.engine.core.session.codec import decode, encode
-from brokers.embedded.engine.core.session.copies import Copier
-from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
-from brokers.embedded.engine.core.session.leader import QueueLeader
-from brokers.embedded.engine.core.session.link import QueueLink
-from brokers.embedded.engine.core.session.link_publishes import PublishBacklog, VhostBacklog
-from brokers.embedded.engine.core.session.recorder import encode_consumer_identity
-from brokers.embedded.engine.node.cluster.peers import DELIVERY, SESSION
+from brokers.embedded.engine.node.cluster.peers import DELIVERY, QUEUE
 from brokers.embedded.engine.node.queues.fences import Fences, QueueFaultGuard, report_queue_fault
 from brokers.embedded.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.embedded.engine.node.queues.replicas import (
@@ -59,7 +59,7 @@ from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.revocation import Revocation
 
 
@@ -80,7 +80,7 @@ class QueueObserver(Protocol):
 
     def on_closed(self, group: int, reason: Reason) -> None: ...
 
-    def on_link_lost(self, group: int) -> None: ...
+    def on_proxy_lost(self, group: int) -> None: ...
 
 
 class Queues:
@@ -91,7 +91,7 @@ class Queues:
 
     def __init__(
         self,
-        cluster: ClusterLayer,
+        cluster: ClusterComponents,
         revocation: Revocation,
         memory: MemoryBudget,
         *,
@@ -109,7 +109,7 @@ class Queues:
         self._guard = cluster.guard
         self._revocation = revocation
         self._origin = self._local.boot
-        """The sender ID of new links."""
+        """The sender ID of new proxies."""
         self.clock = self._clock.now
         self.memory = memory
         self.entry_pool = memory.add_pool(ENTRY_POOL_BYTES)
@@ -129,7 +129,7 @@ class Queues:
         self.fences = Fences(self._local.me.id, self._on_fault)
         self.replicas: dict[int, QueueReplica] = {}
         self.exchange_taps = ExchangeTaps()
-        self.links: dict[int, QueueLink] = {}
+        self.proxies: dict[int, QueueProxy] = {}
         self._records: defaultdict[int, QueueRecord] = defaultdict(QueueRecord)
         """By Raft group ID. Read it with ``get`` if the queue may be deleted, so that no record is left behind."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
@@ -164,10 +164,12 @@ class Queues:
         """Large publish batches for local leaders, and the messages that must follow them."""
         self._is_loopback_busy = False
         # The rest are work lists, so that no turn or tick has to scan all queues.
-        self._dirty_links: WorkList[QueueLink] = WorkList(monotonic, lambda link: self._vhost_of(link.group))
-        self._links_with_delayed_acks: list[QueueLink] = []
-        self._links_with_held_deliveries: WorkList[QueueLink] = WorkList(
-            monotonic, lambda link: self._vhost_of(link.group)
+        self._dirty_proxies: WorkList[QueueProxy] = WorkList(
+            monotonic, lambda proxy: self._vhost_of(proxy.group)
+        )
+        self._proxies_with_delayed_acks: list[QueueProxy] = []
+        self._proxies_with_held_deliveries: WorkList[QueueProxy] = WorkList(
+            monotonic, lambda proxy: self._vhost_of(proxy.group)
         )
         self._dirty_replicas: WorkList[QueueReplica] = WorkList(
             monotonic, lambda replica: self._vhost_of(replica.group)
@@ -218,13 +220,13 @@ class Queues:
         record = self._records.get(group)
         return (None, None) if record is None else record.policies
 
-    # -- links ----------------------------------------------------------------------------------------
+    # -- proxies ----------------------------------------------------------------------------------------
 
-    def link(self, info: QueueInfo) -> QueueLink:
-        """Return this node's session with the leader of a queue, creating it if necessary."""
-        link = self.links.get(info.group)
-        if link is None:
-            link = QueueLink(
+    def proxy(self, info: QueueInfo) -> QueueProxy:
+        """Return this node's proxy of a queue, creating it if necessary."""
+        proxy = self.proxies.get(info.group)
+        if proxy is None:
+            proxy = QueueProxy(
                 info.group,
                 info.name,
                 self._origin,
@@ -235,20 +237,20 @@ class Queues:
                 identify=encode_consumer_identity,
                 admit=self._admit_delivery,
                 is_out_of_time=self._is_delivery_time_over,
-                schedule_acks=self._links_with_delayed_acks.append,
+                schedule_acks=self._proxies_with_delayed_acks.append,
                 measurements=self.measurements,
             )
-            self.links[info.group] = link
-            link.publishes.is_durable = info.home is None
-            link.publishes.restriction = self.restrictions.get(info.group, "")
+            self.proxies[info.group] = proxy
+            proxy.publishes.is_durable = info.home is None
+            proxy.publishes.restriction = self.restrictions.get(info.group, "")
             if is_session_queue(info.name):
-                link.publishes.copier = Copier(link, info, self._metadata)
+                proxy.publishes.copier = Copier(proxy, info, self._metadata)
             if (settings := self.settings(info.group)) is not None:
-                link.configure(settings)
+                proxy.configure(settings)
             leader = self.leader_of(info.group)
-            if leader == self._me or leader in self._peers.links:
-                link.leader, link.term = leader, self.term_of(info.group)
-        return link
+            if leader == self._me or leader in self._peers.connections:
+                proxy.leader, proxy.term = leader, self.term_of(info.group)
+        return proxy
 
     def get_backlog(self, vhost: str) -> VhostBacklog:
         return self.publish_backlog.get_vhost(self.memory.account.get_usage(vhost))
@@ -257,10 +259,10 @@ class Queues:
         """Hold back this node's publishes to the queues in ``restrictions``, and resume all others."""
         previous, self.restrictions = self.restrictions, restrictions
         for group in previous | restrictions:
-            link = self.links.get(group)
-            if link is not None and link.publishes.restriction != restrictions.get(group, ""):
-                link.publishes.restriction = restrictions.get(group, "")
-                link.schedule_flush()
+            proxy = self.proxies.get(group)
+            if proxy is not None and proxy.publishes.restriction != restrictions.get(group, ""):
+                proxy.publishes.restriction = restrictions.get(group, "")
+                proxy.schedule_flush()
 
     def _admit_delivery(self, consumer: ClientConsumer) -> bool:
         if not self._guard.is_active() and consumer.channel.connection.vhost not in LOCAL_VHOSTS:
@@ -283,30 +285,30 @@ class Queues:
         Called on every tick.
         """
         self.restart_delivery_slice()
-        for link in self._links_with_held_deliveries.take():
-            with QueueFaultGuard(link.group, self._on_link_fault):
-                link.resume_deliveries()
-            if link.held_messages:
-                self._links_with_held_deliveries.items.append(link)
+        for proxy in self._proxies_with_held_deliveries.take():
+            with QueueFaultGuard(proxy.group, self._on_proxy_fault):
+                proxy.resume_deliveries()
+            if proxy.held_messages:
+                self._proxies_with_held_deliveries.items.append(proxy)
 
     def release_acks(self) -> None:
-        """Send the acks that the links have delayed. Called on every tick."""
-        for link in self._links_with_delayed_acks:
-            link.settlements.release_acks()
-        self._links_with_delayed_acks.clear()
+        """Send the acks that the proxies have delayed. Called on every tick."""
+        for proxy in self._proxies_with_delayed_acks:
+            proxy.settlements.release_acks()
+        self._proxies_with_delayed_acks.clear()
 
-    def schedule_flush(self, link: QueueLink) -> None:
-        """Send the link's pending client requests to the queue's leader in the next event loop iteration."""
-        self._dirty_links.items.append(link)
+    def schedule_flush(self, proxy: QueueProxy) -> None:
+        """Send the proxy's pending client requests to the queue's leader in the next event loop iteration."""
+        self._dirty_proxies.items.append(proxy)
         self._wake()
 
     def send(self, node: int, message: m.Message) -> None:
-        """Send a queue session message (publish, delivery, ack, ...) to ``node``, which may be this node.
+        """Send a queue protocol message (publish, delivery, ack, ...) to ``node``, which may be this node.
 
         Order is preserved per queue.
         """
         if node != self._me:
-            channel = SESSION if type(message) in _LEADER_MESSAGES else DELIVERY
+            channel = QUEUE if type(message) in _LEADER_MESSAGES else DELIVERY
             self._peers.send(node, channel, encode(message), message.group)
             return
         if (isinstance(message, m.Publish) and message.rest) or (
@@ -321,7 +323,7 @@ class Queues:
         self._wake()
 
     def receive(self, node: int, frame: bytes, rest: bytes) -> None:
-        """Handle a peer's frame of queue session messages (publish, delivery, ack, ...).
+        """Handle a peer's frame of queue protocol messages (publish, delivery, ack, ...).
 
         Raise ``ValueError`` if it is malformed.
         """
@@ -350,9 +352,9 @@ class Queues:
             announced = self._records[group]
             if message.term < announced.term:
                 return  # The sender does not know yet that it was deposed.
-            # Drop the frames queued for the previous leader. The link resends them to the new one.
+            # Drop the frames queued for the previous leader. The proxy resends them to the new one.
             if announced.leader:
-                self._peers.drop(announced.leader, SESSION, group)
+                self._peers.drop(announced.leader, QUEUE, group)
             announced.leader, announced.term = node, message.term
             self.fences.on_leader_hello(node, group)
             self.changed_groups.add(group)
@@ -363,15 +365,15 @@ class Queues:
         elif (record := self._records.get(group)) is None or record.is_unannounced or record.leader != node:
             # Until it announces itself, a leader may still be answering this node's previous process.
             return
-        link = self.links.get(group)
-        if link is not None:
-            was_holding = bool(link.held_messages)
+        proxy = self.proxies.get(group)
+        if proxy is not None:
+            was_holding = bool(proxy.held_messages)
             try:
-                link.receive(node, message)
+                proxy.receive(node, message)
             except Exception as error:
-                report_queue_fault(group, error, self._on_link_fault)
-            if link.held_messages and not was_holding:
-                self._links_with_held_deliveries.items.append(link)
+                report_queue_fault(group, error, self._on_proxy_fault)
+            if proxy.held_messages and not was_holding:
+                self._proxies_with_held_deliveries.items.append(proxy)
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
             self.send(node, m.Resumed(group, message.term))
@@ -419,7 +421,7 @@ class Queues:
         replica = self.replicas.get(group)
         if replica is not None and replica.leader is not None:
             with self.fences.guard(group):
-                for node in self._peers.links:
+                for node in self._peers.connections:
                     replica.leader.start_session(node)
             self.schedule_leader(replica)
 
@@ -448,9 +450,9 @@ class Queues:
         record = self._records[group]
         previous = record.settings or settings
         record.settings, record.policies, record.is_outdated = settings, policies, False
-        link = self.links.get(group)
-        if link is not None:
-            link.configure(settings)
+        proxy = self.proxies.get(group)
+        if proxy is not None:
+            proxy.configure(settings)
         replica = self.replicas.get(group)
         if replica is not None:
             self._track_message_groups(replica)
@@ -507,13 +509,13 @@ class Queues:
         self.drop_replica(group)
         self._records.pop(group, None)
         self._suspended.discard(group)
-        link = self.links.pop(group, None)
+        proxy = self.proxies.pop(group, None)
         # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
-        return link.on_queue_closed(lost) if link is not None else []
+        return proxy.on_queue_closed(lost) if proxy is not None else []
 
     def restart(self, groups: Iterable[int]) -> list[ClientConsumer]:
-        """Restart the leaders and end the links of queues that have become read-only or writable.
+        """Restart the leaders and end the proxies of queues that have become read-only or writable.
 
         Return the local consumers, which must be canceled.
         """
@@ -523,8 +525,8 @@ class Queues:
         for group in groups:
             if (replica := self.replicas.get(group)) is not None and replica.leader is not None:
                 self._suspend(replica)
-            if (link := self.links.pop(group, None)) is not None:
-                consumers += link.on_queue_closed()
+            if (proxy := self.proxies.pop(group, None)) is not None:
+                consumers += proxy.on_queue_closed()
         return consumers
 
     def _mark_changed(self, group: int) -> None:
@@ -594,7 +596,7 @@ class Queues:
         if payloads:
             self._suspended.add(replica.group)  # The leader starts when those entries are applied.
             return
-        peers = () if replica.group in self._deferred_hellos else self._peers.links
+        peers = () if replica.group in self._deferred_hellos else self._peers.connections
         leader = replica.become_leader(term, [self._me, *peers], settings, is_read_only=is_read_only)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.publishes.is_held = partial(self.is_held, replica.group)
@@ -667,14 +669,14 @@ class Queues:
         self._mark_changed(change.group)
         if replica.leader is not None:
             replica.retire()
-            link = self.links.get(change.group)
-            if link is not None:
-                link.leader_lost(self._me)
+            proxy = self.proxies.get(change.group)
+            if proxy is not None:
+                proxy.leader_lost(self._me)
         if change.leader:
             record.has_followed_leader, record.election_started_at = True, None
             return
-        link = self.links.get(change.group)
-        if link is not None and link.in_use:
+        proxy = self.proxies.get(change.group)
+        if proxy is not None and proxy.in_use:
             self._replication.multi.prioritize(change.group)
         if record.has_followed_leader and record.election_started_at is None:
             record.election_started_at = now
@@ -717,7 +719,7 @@ class Queues:
         if node in (0, self._me):
             return
         since, reason = last_contact(node), "crash"
-        if node in self._peers.links:
+        if node in self._peers.connections:
             since = now if record.election_started_at is None else record.election_started_at
             reason = "transfer"
         replica.failover = LeaderChange(
@@ -757,8 +759,8 @@ class Queues:
             with self.fences.guard(replica.group):
                 leader.node_down(node)
             self.schedule_leader(replica)
-        for link in self.links.values():
-            link.leader_lost(node)
+        for proxy in self.proxies.values():
+            proxy.leader_lost(node)
 
     def peer_lost(self, node: int) -> None:
         """Stop waiting for the consumers of a node that has been unreachable for too long."""
@@ -775,19 +777,19 @@ class Queues:
 
     # -- processing -----------------------------------------------------------------------------------
 
-    def flush_links(self) -> None:
+    def flush_proxies(self) -> None:
         """Send the clients' pending publishes and acks to the queue leaders, for one time slice per loop iteration.
 
         A message from ``basic.get`` with no-ack is removed from its queue in the next iteration, so the client
         receives it before Raft starts working on the removal.
         """
-        for link in self._dirty_links.take():
+        for proxy in self._dirty_proxies.take():
             try:
-                link.flush()
+                proxy.flush()
             except Exception as error:
-                report_queue_fault(link.group, error, self._on_link_fault)
-            if link.leader is None and link.in_use:
-                self._replication.multi.prioritize(link.group)
+                report_queue_fault(proxy.group, error, self._on_proxy_fault)
+            if proxy.leader is None and proxy.in_use:
+                self._replication.multi.prioritize(proxy.group)
 
     def allow(self, allowance: float, max_allowance: float) -> None:
         """Set how many bytes clients may publish given the free disk space, and retry waiting publishes.
@@ -798,16 +800,16 @@ class Queues:
         self.retry_publishes()
 
     def retry_publishes(self) -> None:
-        for link in self.links.values():
-            if link.publishes.has_unsent_batches:
-                self.schedule_flush(link)
+        for proxy in self.proxies.values():
+            if proxy.publishes.has_unsent_batches:
+                self.schedule_flush(proxy)
 
     def has_work(self) -> bool:
-        """Return whether ``turn`` or ``flush_links`` has something to do."""
-        return bool(self._inbox or self._dirty_replicas or self._dirty_links or self._is_loopback_busy)
+        """Return whether ``turn`` or ``flush_proxies`` has something to do."""
+        return bool(self._inbox or self._dirty_replicas or self._dirty_proxies or self._is_loopback_busy)
 
     def dispatch_local(self) -> None:
-        """Pass on the messages between this node's links and its own leaders, for one time slice."""
+        """Pass on the messages between this node's proxies and its own leaders, for one time slice."""
         if self._inbox:
             for node, message in self._inbox.take():
                 self._dispatch(node, message)
@@ -962,8 +964,8 @@ class Queues:
         if group in self.replicas:
             self.schedule_leader(self.replicas[group])
 
-    def _on_link_fault(self, group: int, error: Exception) -> None:
-        """Disconnect clients after an exception in a queue's ``QueueLink``, whose consumer state may be corrupt."""
+    def _on_proxy_fault(self, group: int, error: Exception) -> None:
+        """Disconnect clients after an exception in a ``QueueProxy``, whose consumer state may be corrupt."""
         _log.error(
             "disconnecting the clients of %s, because an unexpected exception may have corrupted their "
             "consumer state: %r",
@@ -971,17 +973,17 @@ class Queues:
             error,
             exc_info=error,
         )
-        self.observer.on_link_lost(group)
+        self.observer.on_proxy_lost(group)
 
     def _suspend(self, replica: QueueReplica) -> None:
-        # Leadership is being transferred or is lost. The links resend their state to the next leader, which
+        # Leadership is being transferred or is lost. The proxies resend their state to the next leader, which
         # may be on this node again (see ``resume_suspended``).
         self._suspended.add(replica.group)
         self._mark_changed(replica.group)
         replica.retire()
-        link = self.links.get(replica.group)
-        if link is not None:
-            link.leader_lost(self._me)
+        proxy = self.proxies.get(replica.group)
+        if proxy is not None:
+            proxy.leader_lost(self._me)
 
     def fire_timers(self) -> None:
         """Schedule the leaders whose timers have expired. Called on every tick."""

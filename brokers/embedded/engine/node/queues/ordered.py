@@ -1,4 +1,4 @@
-"""Lets a link retry rejected publishes without reordering or multiplying them (decision 0132).
+"""Lets a proxy retry rejected publishes without reordering or multiplying them (decision 0132).
 
 A client asks for this with a client property. After a queue has rejected one of a channel's publishes, all later
 ones are rejected too, until the client repeats ``confirm.select``. The client then publishes them again, in order,
@@ -16,8 +16,8 @@ from typing import Final
 from brokers.embedded.engine.core.client import ClientChannel, Target
 from brokers.embedded.engine.core.memory import CachePool
 from brokers.embedded.engine.core.queue.entries import RETRY_FLAG
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.traffic import PublishFlow
-from brokers.embedded.engine.core.session.link import QueueLink
 from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, BackpressureCheck, ConfirmAggregator
 
 ORDERED_PUBLISHES: Final = "mqconsole.ordered_publishes"
@@ -25,7 +25,7 @@ HELD_MESSAGE_OVERHEAD_BYTES: Final = 512
 REJECTION_POOL_BYTES: Final = 16 << 20
 """Size of the records of rejected publishes on all channels. A forgotten one costs one duplicate."""
 MAX_REJECTIONS: Final = 1000
-"""The records for one channel. A link has no more unconfirmed publishes."""
+"""The records for one channel. A proxy has no more unconfirmed publishes."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class Attempt:
 class OrderedChannel:
     def __init__(self, pool: CachePool) -> None:
         self.rejected_tag = 0
-        self.active: dict[QueueLink, OrderedPublishes] = {}
+        self.active: dict[QueueProxy, OrderedPublishes] = {}
         """Only the queues with unconfirmed publishes, whose memory the back-pressure limits."""
         self.unconfirmed: dict[int, Attempt] = {}
         self._rejections: dict[int, Attempt] = {}
@@ -97,29 +97,29 @@ class OrderedChannel:
 class OrderedPublishes:
     """One channel's publishes to one queue. A leader rejects only the end of a batch, so one is sent at a time."""
 
-    def __init__(self, link: QueueLink, sink: ConfirmAggregator, channel: OrderedChannel) -> None:
-        self._link, self._sink, self._channel = link, sink, channel
+    def __init__(self, proxy: QueueProxy, sink: ConfirmAggregator, channel: OrderedChannel) -> None:
+        self._proxy, self._sink, self._channel = proxy, sink, channel
         self._held: deque[tuple[bool, tuple[int, bytes, bytes, bytes]]] = deque()
         """The unsent messages, each with whether this queue has rejected it before."""
-        self._batch = link.publishes.ends
+        self._batch = proxy.publishes.ends
         """Identifies the batch of the unconfirmed messages: each batch has a new list."""
         self._unconfirmed = 0
         self._is_sending = False
 
     def add(self, tag: int, route: bytes, header: bytes, body: bytes, *, is_retry: bool) -> None:
         self._held.append((is_retry, (tag, route, header, body)))
-        self._link.publishes.count_held(len(header) + len(body) + HELD_MESSAGE_OVERHEAD_BYTES)
+        self._proxy.publishes.count_held(len(header) + len(body) + HELD_MESSAGE_OVERHEAD_BYTES)
         self._send()
 
     def _take(self) -> tuple[int, bytes, bytes, bytes]:
         _, _, header, body = message = self._held.popleft()[1]
-        self._link.publishes.count_held(-len(header) - len(body) - HELD_MESSAGE_OVERHEAD_BYTES)
+        self._proxy.publishes.count_held(-len(header) - len(body) - HELD_MESSAGE_OVERHEAD_BYTES)
         return message
 
     def _send(self) -> None:
         if self._is_sending:  # An MQTT session queue can answer at once. Recursion would overflow the stack.
             return
-        publishes, self._is_sending = self._link.publishes, True
+        publishes, self._is_sending = self._proxy.publishes, True
         while self._held:
             is_retry = self._held[0][0]
             if self._unconfirmed and (is_retry or publishes.ends is not self._batch):
@@ -132,11 +132,11 @@ class OrderedPublishes:
             elif publishes.copier is None:
                 publishes.add(self, *message)
             else:
-                reached = self._channel.unconfirmed[message[0]].reached.setdefault(self._link.group, set())
+                reached = self._channel.unconfirmed[message[0]].reached.setdefault(self._proxy.group, set())
                 publishes.copier.add(self, *message, reached=reached, is_retry=is_retry)
         self._is_sending = False
         if not self._unconfirmed:
-            self._channel.active.pop(self._link, None)
+            self._channel.active.pop(self._proxy, None)
 
     def on_acked(self, first: int, last: int) -> None:
         self._answer(self._sink.on_acked, first, last, includes_held=False)
@@ -160,7 +160,7 @@ class OrderedPublishes:
         self._unconfirmed -= last - first + 1
         while True:
             for tag in range(first, last + 1):
-                self._channel.on_answer(tag, self._link.group, is_rejected=is_rejected)
+                self._channel.on_answer(tag, self._proxy.group, is_rejected=is_rejected)
             reply(first, last)
             if not (includes_held and self._held):
                 break
@@ -176,7 +176,7 @@ class OrderedTarget:
     """Publishes through ``OrderedPublishes``, or to ``unordered`` for a channel without confirms."""
 
     unordered: Target
-    links: Sequence[QueueLink]
+    proxies: Sequence[QueueProxy]
     channels: OrderedChannels
     aggregator_for: Callable[[ClientChannel], ConfirmAggregator]
     admit: BackpressureCheck
@@ -185,7 +185,7 @@ class OrderedTarget:
 
     @property
     def queue_count(self) -> int:
-        return len(self.links)
+        return len(self.proxies)
 
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
@@ -195,7 +195,7 @@ class OrderedTarget:
             return
         self.flow.published += 1
         self.flow.exchange.routed += 1
-        self.flow.exchange.extra_copies += len(self.links) - 1
+        self.flow.exchange.extra_copies += len(self.proxies) - 1
         state = self.channels.get(channel) or self.channels.setdefault(channel, OrderedChannel(self.pool))
         if state.rejected_tag > channel.resumed_after:
             channel.on_nacked(tag, tag)
@@ -204,18 +204,20 @@ class OrderedTarget:
         content_hash = hash((route, header, body))
         earlier = state.take_rejection(content_hash)
         stored, rejected = (set(earlier.stored), earlier.rejected) if earlier else (set(), set())
-        links = [link for link in self.links if link.group not in stored]
+        proxies = [proxy for proxy in self.proxies if proxy.group not in stored]
         # A refusal closes the connection, so no queue may have received the message before.
-        if not all(self.admit(channel, link) for link in links if link.is_congested):
+        if not all(self.admit(channel, proxy) for proxy in proxies if proxy.is_congested):
             return
-        if not links:
+        if not proxies:
             channel.on_acked(tag, tag)
             return
         sink, active = self.aggregator_for(channel), state.active
-        sink.expect(tag, len(links))
+        sink.expect(tag, len(proxies))
         first_tag, reached = (earlier.first_tag, earlier.reached) if earlier else (tag, {})
-        state.unconfirmed[tag] = Attempt(first_tag, content_hash, len(links), list(stored), rejected, reached)
-        for link in links:
-            if link not in active:
-                active[link] = OrderedPublishes(link, sink, state)
-            active[link].add(tag, route, header, body, is_retry=link.group in rejected)
+        state.unconfirmed[tag] = Attempt(
+            first_tag, content_hash, len(proxies), list(stored), rejected, reached
+        )
+        for proxy in proxies:
+            if proxy not in active:
+                active[proxy] = OrderedPublishes(proxy, sink, state)
+            active[proxy].add(tag, route, header, body, is_retry=proxy.group in rejected)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from brokers.embedded.engine.core.queue.settings import QueueSettings
-from brokers.embedded.engine.core.session.expiry_and_limits import NEVER
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 
 PolicyNames = tuple[str | None, str | None]
 """The names of a queue's effective policy and operator policy."""

@@ -40,7 +40,7 @@ from brokers.embedded.engine.storage.groups import Fault
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.snapshots import Snapshots
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
 RETRY_INTERVAL_S = 1.0
@@ -100,7 +100,7 @@ def _describe_messages(records: list[LostRecord]) -> str:
 class Repairs(Api):
     """Repairs this node's damaged records in rounds, and supplies copies to other nodes."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, snapshots: Snapshots) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues, snapshots: Snapshots) -> None:
         super().__init__(cluster.metadata)
         self._local = cluster.local
         self._scheduler = cluster.scheduler

@@ -7,14 +7,14 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.multi import empty_image
 from brokers.embedded.engine.core.raft.records import GroupImage
 from brokers.embedded.engine.core.raft.types import Membership
-from brokers.embedded.engine.node.layers import ClusterLayer
+from brokers.embedded.engine.node.layers import ClusterComponents
 from brokers.embedded.engine.node.queues.manager import Queues
 
 
 class ReplicaStore:
     """Creates and deletes a queue replica's state machine and its Raft group together."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues) -> None:
         self._scheduler = cluster.scheduler
         self._replication = cluster.replication
         self._queues = queues

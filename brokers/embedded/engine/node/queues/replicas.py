@@ -29,6 +29,9 @@ from brokers.embedded.engine.core.queue.journal import JournalApplied
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import Enqueued, QueueState, SettledRuns
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+from brokers.embedded.engine.core.queue_protocol.recorder import UnjournaledEvents
+from brokers.embedded.engine.core.queue_protocol.standby_leader import StandbyLeader
 from brokers.embedded.engine.core.raft.records import (
     KIND_DATA,
     KIND_NOOP,
@@ -37,9 +40,6 @@ from brokers.embedded.engine.core.raft.records import (
     Snapshot,
     UnreadableRecord,
 )
-from brokers.embedded.engine.core.session.leader import QueueLeader
-from brokers.embedded.engine.core.session.recorder import UnjournaledEvents
-from brokers.embedded.engine.core.session.standby_leader import StandbyLeader
 
 MAX_CACHED_ENTRIES: Final = 16
 MAX_CACHED_BYTES: Final = 16 << 20

@@ -25,7 +25,7 @@ from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueRe
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.membership import Memberships
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 
@@ -119,7 +119,11 @@ class Scrub(Api):
     """Compares the replicas of the queues that this node leads, and answers other leaders' requests."""
 
     def __init__(
-        self, cluster: ClusterLayer, queues: Queues, replica_store: ReplicaStore, memberships: Memberships
+        self,
+        cluster: ClusterComponents,
+        queues: Queues,
+        replica_store: ReplicaStore,
+        memberships: Memberships,
     ) -> None:
         super().__init__(cluster.metadata)
         self._local = cluster.local
@@ -166,11 +170,11 @@ class Scrub(Api):
         return None
 
     def _change_marker(self, replica: DurableReplica) -> ChangeMarker:
-        links = self._peers.links
+        connections = self._peers.connections
         return (
             replica.state.applied,
             replica.term,
-            frozenset((node, link.boot) for node, link in links.items()),
+            frozenset((node, connection.boot) for node, connection in connections.items()),
         )
 
     async def compare(self, replica: DurableReplica) -> None:
@@ -228,7 +232,7 @@ class Scrub(Api):
         followers = [
             follower.node
             for follower in self._replication.multi.status(replica.group).followers
-            if follower.reachable and follower.node in self._peers.links
+            if follower.reachable and follower.node in self._peers.connections
         ]
         command = api.HashStateAt(replica.group, index, HASH_VERSION)
         answers = await asyncio.gather(

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.rpc import Api
 
 if TYPE_CHECKING:
-    from brokers.embedded.engine.node.layers import ClusterLayer
+    from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 
@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 class SurplusReplicas(Api):
     """Drops this node's replicas of deleted or moved queues, and confirms such removals to other nodes."""
 
-    def __init__(self, cluster: ClusterLayer, queues: Queues, replica_store: ReplicaStore) -> None:
+    def __init__(self, cluster: ClusterComponents, queues: Queues, replica_store: ReplicaStore) -> None:
         super().__init__(cluster.metadata)
         self._local = cluster.local
         self._directory = cluster.directory
@@ -52,7 +52,7 @@ class SurplusReplicas(Api):
                 leader = self._queues.leader_of(group)
                 by_leader.setdefault(leader, []).append(group)
         for leader, groups in by_leader.items():
-            if leader in self._peers.links:
+            if leader in self._peers.connections:
                 for group in await self._confirm_removed(leader, groups[:MAX_GROUPS_PER_CALL]):
                     if self._was_moved(group):
                         self._drop(group)

@@ -9,25 +9,25 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
 from brokers.embedded.engine.core.messages.sampling import Sampler
+from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.traffic import PublishFlow
-from brokers.embedded.engine.core.session.link import QueueLink
 
 REFERENCE_BYTES: Final = 8
 """The memory that a target needs for each of its queues."""
 
-BackpressureCheck = Callable[[ClientChannel, QueueLink], bool]
-"""Applies back-pressure for a congested link. Returns False if it has closed the connection instead."""
+BackpressureCheck = Callable[[ClientChannel, QueueProxy], bool]
+"""Applies back-pressure for a congested proxy. Returns False if it has closed the connection instead."""
 
 
 class QueueTarget:
     """Publishes to one queue."""
 
-    __slots__ = ("_admit", "_exchange", "_flow", "_link")
+    __slots__ = ("_admit", "_exchange", "_flow", "_proxy")
 
-    def __init__(self, link: QueueLink, admit: BackpressureCheck, flow: PublishFlow) -> None:
+    def __init__(self, proxy: QueueProxy, admit: BackpressureCheck, flow: PublishFlow) -> None:
         self._flow = flow
         self._exchange = flow.exchange
-        self._link = link
+        self._proxy = proxy
         self._admit = admit
 
     def publish(
@@ -35,9 +35,9 @@ class QueueTarget:
     ) -> None:
         self._flow.published += 1
         self._exchange.routed += 1
-        link = self._link
-        if not link.is_congested or self._admit(channel, link):
-            link.publishes.add(channel if tag else None, tag, route, header, body)
+        proxy = self._proxy
+        if not proxy.is_congested or self._admit(channel, proxy):
+            proxy.publishes.add(channel if tag else None, tag, route, header, body)
 
 
 class UnroutableTarget:
@@ -135,11 +135,11 @@ class ConfirmAggregator:
 class FanoutTarget:
     """Publishes to several queues. With ``unique_keys``, it serves one message (see ``add_unique``)."""
 
-    __slots__ = ("_admit", "_aggregator_for", "_flow", "_links", "_unique_keys")
+    __slots__ = ("_admit", "_aggregator_for", "_flow", "_proxies", "_unique_keys")
 
     def __init__(
         self,
-        links: tuple[QueueLink, ...],
+        proxies: tuple[QueueProxy, ...],
         aggregator_for: Callable[[ClientChannel], ConfirmAggregator],
         admit: BackpressureCheck,
         flow: PublishFlow,
@@ -148,12 +148,12 @@ class FanoutTarget:
         self._unique_keys = unique_keys
         self._flow = flow
         self._admit = admit
-        self._links = links
+        self._proxies = proxies
         self._aggregator_for = aggregator_for
 
     @property
     def queue_count(self) -> int:
-        return len(self._links)
+        return len(self._proxies)
 
     def publish(
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
@@ -161,18 +161,18 @@ class FanoutTarget:
         flow = self._flow
         flow.published += 1
         flow.exchange.routed += 1
-        flow.exchange.extra_copies += len(self._links) - 1
+        flow.exchange.extra_copies += len(self._proxies) - 1
         sink = None
         if tag:
             sink = self._aggregator_for(channel)
-            sink.expect(tag, len(self._links))
-        for link in self._links:
-            if link.is_congested and not self._admit(channel, link):
+            sink.expect(tag, len(self._proxies))
+        for proxy in self._proxies:
+            if proxy.is_congested and not self._admit(channel, proxy):
                 return
             if self._unique_keys and sink is not None:
-                link.publishes.add_unique(sink, tag, route, header, body, self._unique_keys)
+                proxy.publishes.add_unique(sink, tag, route, header, body, self._unique_keys)
             else:
-                link.publishes.add(sink, tag, route, header, body)
+                proxy.publishes.add(sink, tag, route, header, body)
 
 
 class ComputedTarget:

@@ -232,7 +232,7 @@ def delete_global_parameter(state: MetadataState, command: Command) -> tuple[obj
 def _clean_up_process(state: MetadataState, node: NodeInfo) -> list[Event]:
     events = state.remove_queues(state.transient_queues_on(node.id), Reason.NODE_GONE)
     if node.boot:
-        state.sessions.end(node.boot)
+        state.result_cache.end(node.boot)
     return events
 
 

@@ -1,0 +1,281 @@
+"""The consumers of a queue leader: admission, credit, departure, and resumption after a reconnect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from brokers.embedded.engine.core.queue.consumers import ConsumerState
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.intervals import IntervalSet
+from brokers.embedded.engine.core.queue.journal import MessageEvent
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
+from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+from brokers.embedded.engine.core.queue_protocol.settlements import ReturnReason, Settlements
+from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
+
+
+class Attachments:
+    """Tracks which consumers are attached, and which nodes have yet to report theirs."""
+
+    def __init__(
+        self,
+        group: int,
+        term: int,
+        dispatcher: Dispatcher,
+        readers: StreamReaders,
+        recorder: Recorder,
+        outbox: Outbox,
+        requests: PendingRequests,
+        settlements: Settlements,
+        nodes: Iterable[int],
+    ) -> None:
+        self._group = group
+        self._term = term
+        self._dispatcher = dispatcher
+        self._readers = readers
+        self._recorder = recorder
+        self._outbox = outbox
+        self._requests = requests
+        self._settlements = settlements
+        self.last_consumer_left = False
+        """True after the last consumer has left. An auto-delete queue is then deleted."""
+        self._join_count = 0
+        self.awaited_nodes = set(nodes)
+        """Nodes that have not finished reporting their consumers, which may hold messages from an earlier leader.
+        """
+        self.attach_replies: list[tuple[int, m.Message]] = []
+        """Replies to new consumers.
+
+        They wait until all nodes have reported their consumers and leadership is confirmed.
+        """
+        self.absent_nodes: set[int] = set()
+        """Unreachable nodes that had consumers. An auto-delete queue waits until they return or are lost."""
+        self.unreported_nodes: set[int] = set()
+        """Unreachable nodes that may have consumers of an earlier leader. The queue does not expire meanwhile."""
+        self._suspended: dict[int, dict[tuple[int, int], bool]] = {}
+        """Consumers, by node, that were attached before the node's last handshake and have not attached again.
+
+        The value is True for an active consumer and False for one that only holds unacked messages.
+        """
+
+    @property
+    def consumer_count(self) -> int:
+        """The number of consumers and stream readers, excluding those that only hold unacked messages."""
+        return len(self._readers) + len(self._dispatcher.consumers)
+
+    def on_attach(self, node: int, message: m.Attach) -> None:
+        key = (node, message.consumer)
+        was_attached = self._suspended.get(node, {}).pop(key, None) is not None
+        order = message.order
+        is_resuming = message.resumed and not message.holder
+        # A consumer that was away while others were served goes to the end of the line, so that it does not
+        # displace a single active consumer.
+        is_returning = is_resuming and not was_attached and self._dispatcher.consumers.has_served
+        is_revoked = is_resuming and not self._revalidate(message.exclusive, order)
+        in_use = not message.resumed and self._has_exclusive_conflict(message.exclusive)
+        if not order or is_returning:
+            self._join_count += 1
+            order = self._term << 32 | self._join_count  # Sorts after consumers of earlier terms.
+        if not in_use:
+            consumer = ConsumerState(
+                (node, message.consumer),
+                message.credit,
+                no_ack=message.no_ack,
+                exclusive=message.exclusive,
+                priority=message.priority,
+                has_socket_credit=message.windowed,
+                is_stopped=message.holder or is_revoked,
+                order=order,
+                identity=message.identity,
+                address=message.address,
+            )
+            self._recorder.record(
+                MessageEvent.HELD, consumer.receiver, self._dispatcher.attach(consumer, message.outstanding)
+            )
+            self.last_consumer_left = False
+        if not message.resumed:
+            self.attach_replies.append((node, m.Attached(self._group, message.consumer, in_use, order)))
+        elif is_revoked or is_returning:
+            self._outbox.messages.append((node, m.Attached(self._group, message.consumer, is_revoked, order)))
+
+    def _revalidate(self, exclusive: bool, order: int) -> bool:
+        """Return whether a reconnecting consumer may stay despite exclusivity, and revoke conflicting consumers.
+
+        Of two conflicting consumers, the one that was admitted later stays, because the earlier one was considered
+        gone by then. A consumer counts as admitted only once it has been notified.
+        """
+        if not self._has_exclusive_conflict(exclusive):
+            return True
+        conflicting = {
+            other.key: other for other in self._dispatcher.consumers if exclusive or other.exclusive
+        }
+        unadmitted = {
+            (node, reply.consumer) for node, reply in self.attach_replies if isinstance(reply, m.Attached)
+        }
+        if any(other.order > order for key, other in conflicting.items() if key not in unadmitted):
+            return False
+        self.attach_replies = [
+            (node, reply)
+            for node, reply in self.attach_replies
+            if (node, getattr(reply, "consumer", 0)) not in conflicting
+        ]
+        for other in conflicting.values():
+            self.revoke(other)
+        return True
+
+    def revoke(self, consumer: ConsumerState) -> None:
+        """Stop delivering to a consumer, and notify its node."""
+        node, number = consumer.key
+        self._dispatcher.stop(consumer.key)
+        if not consumer.unsettled:
+            self._dispatcher.detach(consumer.key)
+        self._outbox.messages.append((node, m.Attached(self._group, number, True, consumer.order)))
+
+    def _has_exclusive_conflict(self, exclusive: bool) -> bool:
+        consumers = self._dispatcher.consumers
+        return consumers.exclusive_count > 0 or (exclusive and len(consumers) > 0)
+
+    def on_held(self, node: int, message: m.Held) -> None:
+        consumer = self._dispatcher.attached.get((node, message.consumer))
+        if consumer is not None:
+            self._recorder.record(
+                MessageEvent.HELD, consumer.receiver, self._dispatcher.claim(consumer, message.runs)
+            )
+
+    def on_attach_reader(self, node: int, message: m.AttachReader) -> None:
+        position = self._readers.attach((node, message.consumer), message)
+        self.last_consumer_left = False
+        self.attach_replies.append((node, m.ReaderAttached(self._group, message.consumer, position)))
+
+    def on_credit(self, node: int, message: m.Credit) -> None:
+        if (node, message.consumer) in self._readers:
+            self._readers.credit((node, message.consumer), message.amount, message.size)
+            return
+        consumer = self._dispatcher.attached.get((node, message.consumer))
+        if consumer is not None:
+            self._dispatcher.grant(consumer, message.amount, message.size)
+
+    def on_limit(self, node: int, message: m.Limit) -> None:
+        if (node, message.consumer) in self._readers:
+            self._readers.limit((node, message.consumer), message.prefetch)
+            return
+        consumer = self._dispatcher.attached.get((node, message.consumer))
+        if consumer is None or consumer.is_stopped:
+            return
+        held = 0 if message.windowed else len(consumer.unsettled) + consumer.stale_unacked
+        consumer.has_socket_credit = message.windowed
+        self._dispatcher.grant(consumer, message.prefetch - held - consumer.credit)
+
+    def on_detach(self, node: int, message: m.Detach) -> None:
+        key = (node, message.consumer)
+        if self._readers.remove(key):
+            self._check_last_consumer()
+            return
+        if message.release:
+            self._requests.drop(
+                lambda n, request: isinstance(request, m.Get) and key == (n, request.consumer)
+            )
+            self._remove_consumer(key)
+            return
+        consumer = self._dispatcher.attached.get(key)
+        if consumer is not None and consumer.no_ack:
+            self._remove_consumer(key)
+        elif consumer is not None:
+            self._dispatcher.stop(key)
+            if not consumer.unsettled:
+                self._dispatcher.detach(key)
+            self._check_last_consumer()
+
+    def release_lost_get(self, key: tuple[int, int]) -> None:
+        """Requeue the message of a ``basic.get`` that the client's node has repeated after a reconnect."""
+        if self._suspended.get(key[0], {}).pop(key, None) is not None:
+            self._remove_consumer(key, ReturnReason.UNSENT)  # The first response was lost in transit.
+
+    def _remove_consumer(self, key: tuple[int, int], reason: ReturnReason | None = None) -> None:
+        """Remove a consumer and requeue its unacked messages.
+
+        A proxy settles no-ack deliveries as it writes them to the socket. The unsettled messages of a no-ack
+        consumer were therefore never sent, unless its node was lost.
+        """
+        consumer = self._dispatcher.remove_consumer(key)
+        if consumer is None:
+            return
+        if reason is None:
+            reason = ReturnReason.UNSENT if consumer.no_ack else ReturnReason.FAILED
+        self._settlements.abandon(consumer, reason, consumer.unsettled, consumer.previously_held)
+        if not consumer.is_stopped:
+            self._check_last_consumer()
+
+    def _check_last_consumer(self) -> None:
+        if not self.consumer_count and not self.absent_nodes:
+            self.last_consumer_left = True
+
+    def send_attach_replies(self) -> None:
+        """Send the pending replies to consumers that have attached."""
+        self._outbox.messages += self.attach_replies
+        self.attach_replies = []
+
+    def drop_attach_replies(self, node: int) -> None:
+        """Drop the replies to new consumers that were pending before ``node`` reconnected."""
+        self.attach_replies = [reply for reply in self.attach_replies if reply[0] != node]
+
+    def suspend_node(self, node: int) -> None:
+        """Stop the consumers of ``node`` until it attaches them again. They keep their unacked messages."""
+        self._readers.remove_node(node)
+        suspended = self._suspended.setdefault(node, {})
+        for key, consumer in self._dispatcher.attached.items():
+            if key[0] == node:
+                suspended.setdefault(key, not consumer.is_stopped)
+        for key in suspended:
+            self._dispatcher.stop(key)
+        if any(suspended.values()):
+            self.awaited_nodes.add(
+                node
+            )  # Otherwise, another consumer would take over from a single active one.
+
+    def on_resumed(self, node: int, message: m.Resumed) -> None:
+        # The node has reported all of its consumers. Any consumer or message that it did not report is gone.
+        if message.term == self._term:
+            self.awaited_nodes.discard(node)
+            suspended = self._suspended.pop(node, {})
+            for key in suspended:
+                self._remove_consumer(key)
+            for key, consumer in self._dispatcher.attached.items():
+                if key[0] == node and consumer.previously_held:
+                    self._settlements.abandon(
+                        consumer,
+                        ReturnReason.UNSENT if consumer.no_ack else ReturnReason.LOST,
+                        consumer.previously_held,
+                    )
+                    consumer.previously_held = IntervalSet()
+            if any(suspended.values()):
+                self._check_last_consumer()
+            self.mark_node_present(node)
+
+    def stop_waiting_for(self, node: int) -> None:
+        """Stop waiting for ``node`` to report its unacked messages. They will be redelivered."""
+        if node in self.awaited_nodes:
+            self.awaited_nodes.remove(node)
+            self.unreported_nodes.add(node)
+
+    def remove_node(self, node: int) -> None:
+        """Remove the consumers of an unreachable node and requeue their unacked messages."""
+        self.stop_waiting_for(node)
+        suspended = self._suspended.pop(node, {})
+        keys = [key for key in self._dispatcher.attached if key[0] == node]
+        had_readers = self._readers.remove_node(node)
+        if (
+            had_readers
+            or any(suspended.values())
+            or any(not self._dispatcher.attached[key].is_stopped for key in keys)
+        ):
+            self.absent_nodes.add(node)
+        for key in keys:
+            self._remove_consumer(key, ReturnReason.LOST)
+
+    def mark_node_present(self, node: int) -> None:
+        self.unreported_nodes.discard(node)
+        if node in self.absent_nodes:
+            self.absent_nodes.remove(node)
+            self._check_last_consumer()

@@ -1,0 +1,561 @@
+"""The leader of a queue: turns publishes and settlements into log entries, and delivers messages.
+
+``QueueLeader`` orders the work within an event loop iteration and delegates it to ``Publishes``, ``Deliveries``,
+``Settlements``, ``Attachments`` and ``QueueCommands``.
+
+Each period of leadership gets a new object. Everything that it knows beyond the replicated state comes from the
+nodes that serve the queue's clients, which resend their open state in response to its handshake (``Hello``).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from operator import attrgetter
+from typing import Any, ClassVar, Final
+
+from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.gate import Gate
+from brokers.embedded.engine.core.queue.gate_record import GateRecord
+from brokers.embedded.engine.core.queue.journal import JournalApplied
+from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, QueueSettings
+from brokers.embedded.engine.core.queue.state import (
+    Closed,
+    Enqueued,
+    OutOfOrder,
+    QueueState,
+    Rewritten,
+    SettledRuns,
+)
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.attachments import Attachments
+from brokers.embedded.engine.core.queue_protocol.compactor import LogCompactor
+from brokers.embedded.engine.core.queue_protocol.deliveries import Deliveries
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
+from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
+from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
+from brokers.embedded.engine.core.queue_protocol.queue_commands import QueueCommands
+from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, UnjournaledEvents
+from brokers.embedded.engine.core.queue_protocol.settlements import Settlements
+from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
+
+
+class LeadershipCheck:
+    """Tracks whether this node is known to still be the queue's leader.
+
+    A paused or partitioned leader cannot tell that another node has been elected, and has delivered and
+    settled the messages that it still sees as ready. After a pause or a lost peer connection (see
+    ``MultiRaft.suspicion_count``), a new entry must therefore be committed before deliveries or counts are
+    served. A deposed leader cannot commit, so it cannot serve stale state (Raft paper, section 8).
+    """
+
+    def __init__(self) -> None:
+        self.suspicion_count = 0
+        self.is_requested = False
+        """True while a delivery or a request waits for leadership to be confirmed."""
+        self._confirmed_count = 0
+        """The highest ``MultiRaft.suspicion_count`` for which leadership is confirmed."""
+        self._proposed = (0, 0)
+        """``(log index, suspicion count)`` of the first entry proposed since the last pause or lost peer."""
+
+    def begin(self, suspicion_count: int) -> None:
+        """Treat leadership as confirmed for ``suspicion_count``, the value when the term's no-op was proposed."""
+        self.suspicion_count = self._confirmed_count = suspicion_count
+        self._proposed = (0, suspicion_count)
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self._confirmed_count == self.suspicion_count
+
+    @property
+    def needs_entry(self) -> bool:
+        """True if an entry of any kind must be proposed to confirm leadership."""
+        return self.is_requested and self._proposed[1] != self.suspicion_count
+
+    def proposed(self, index: int) -> None:
+        if self._proposed[1] != self.suspicion_count:
+            self._proposed = (index, self.suspicion_count)
+
+    def applied(self, index: int) -> None:
+        if index >= self._proposed[0]:
+            self._confirmed_count = self._proposed[1]
+            self.is_requested = False
+
+
+MAX_INLINE_RUNS: Final = 16
+"""A request with more position ranges than this is queued, and processed over several event loop iterations."""
+OVER_SHARE_EXCESS_BYTES: Final = 1 << 20
+"""A transient session queue that is over its share of the memory is compacted if its log has this excess."""
+
+_TYPES_WITH_RUNS: Final = {m.Settle, m.Attach, m.Held}
+
+
+def _runs_of(message: Any) -> list[Run]:
+    runs: list[Run] = message.outstanding if type(message) is m.Attach else message.runs
+    return runs
+
+
+class Handshakes:
+    """Tracks the queue leader's handshakes (``Hello``) that nodes have yet to answer with ``Resuming``."""
+
+    def __init__(self, group: int, term: int, outbox: Outbox, restart_count: int) -> None:
+        self._group = group
+        self._term = term
+        self._outbox = outbox
+        # The high bits ensure that a reply to an earlier leader object of the same term cannot match.
+        self._hello_number = restart_count << 32
+        self.unanswered: dict[int, int] = {}
+        """The sequence number of each node's unanswered handshake.
+
+        Until the node answers, its messages belong to an earlier handshake and are ignored.
+        """
+
+    def send_hello(self, node: int) -> None:
+        """Start a handshake that asks ``node`` to resend its consumers and uncommitted work."""
+        self._hello_number += 1
+        self.unanswered[node] = self._hello_number
+        self._outbox.messages.append((node, m.Hello(self._group, self._term, self._hello_number)))
+
+    def is_reply(self, node: int, message: m.Message) -> bool:
+        return isinstance(message, m.Resuming) and message.number == self.unanswered[node]
+
+    def on_resuming(self, node: int, message: m.Resuming) -> None:
+        self.unanswered.pop(node, None)
+
+
+class QueueLeader:
+    """The state machine of a queue's leader. It does no I/O.
+
+    Feed it with ``receive`` (messages from the clients' nodes) and ``applied`` (committed entries). Then, once
+    per event loop iteration, call ``pump``, propose the result of ``take_proposals``, and send ``outbox.take()``.
+
+    Args:
+        read: Returns the publish entry at a log index.
+        now: The current time in milliseconds.
+        restart_count: How many leader objects this node has already had in this term. All of their proposals
+            must have been applied.
+        unjournaled: Message events that no journal entry contains yet, or None if the queue has no journal.
+    """
+
+    is_read_only: ClassVar[bool] = False
+    """See ``StandbyLeader``."""
+    handlers: ClassVar[dict[type[m.Message], tuple[Callable[[QueueLeader], Any], Callable[..., None]]]] = {
+        m.Publish: (attrgetter("publishes"), Publishes.on_publish),
+        m.Settle: (attrgetter("settlements"), Settlements.on_settle),
+        m.CommitSettled: (attrgetter("settlements"), Settlements.on_commit_settled),
+        m.Attach: (attrgetter("attachments"), Attachments.on_attach),
+        m.Held: (attrgetter("attachments"), Attachments.on_held),
+        m.AttachReader: (attrgetter("attachments"), Attachments.on_attach_reader),
+        m.Detach: (attrgetter("attachments"), Attachments.on_detach),
+        m.Credit: (attrgetter("attachments"), Attachments.on_credit),
+        m.Limit: (attrgetter("attachments"), Attachments.on_limit),
+        m.Resumed: (attrgetter("attachments"), Attachments.on_resumed),
+        m.Get: (attrgetter("deliveries"), Deliveries.on_get),
+        m.Query: (attrgetter("commands"), QueueCommands.on_request),
+        m.Close: (attrgetter("commands"), QueueCommands.on_request),
+        m.Prepare: (attrgetter("commands"), QueueCommands.on_request),
+        m.Withdraw: (attrgetter("commands"), QueueCommands.on_withdraw),
+        m.Resuming: (attrgetter("_handshakes"), Handshakes.on_resuming),
+        m.Disconnected: (lambda leader: leader, lambda leader, node, _: leader.restart_session(node)),
+    }
+    """The component and the method that handle each message type."""
+
+    def __init__(
+        self,
+        group: int,
+        term: int,
+        state: QueueState,
+        nodes: Iterable[int],
+        read: Callable[[int], EntryMessages],
+        settings: QueueSettings = DEFAULT_SETTINGS,
+        now: int = 0,
+        *,
+        restart_count: int = 0,
+        unjournaled: UnjournaledEvents | None = None,
+    ) -> None:
+        self.group = group
+        self.term = term
+        self.state = state
+        self.dispatcher = Dispatcher(state)
+        if restart_count:
+            self.dispatcher.mark_previous_deliveries()
+        self.recorder = Recorder(state, unjournaled)
+        self.limits = ExpiryAndLimits(state, self.dispatcher, read, self.recorder.record)
+        self.limits.restore_retries(now)
+        self.limits.configure(settings)
+        # An earlier leader may have delivered a moment ago, so the rate limit starts without a token.
+        self.gate = Gate(state.gate, last_delivery_at=now if state.watermark else 0)
+        self.dispatcher.is_gated = self.gate.update(settings.gate, now)
+        self.readers = StreamReaders(state, read, self.limits)
+        self.compactor = LogCompactor(state, read, settings.has_recipients, settings.stream)
+        self.leadership = LeadershipCheck()
+        self.delete_reason = state.closed
+        """Set when the close entry is applied. The node deletes the queue and clears this."""
+        self._backlog: deque[Callable[[], None]] = deque()
+        """Proxy messages and node events that wait, in order, behind a deferred message (see ``defer``)."""
+        self._entries_before_publishes = 0
+        self.was_used = False
+
+        # No component refers back to the leader, so reference counting alone frees a retired leader.
+        dispatcher, readers, limits, recorder = self.dispatcher, self.readers, self.limits, self.recorder
+        self.outbox = outbox = Outbox()
+        self._requests = requests = PendingRequests(outbox)
+        self._handshakes = Handshakes(group, term, outbox, restart_count)
+        self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
+        self.settlements = settlements = Settlements(
+            group, state, dispatcher, limits, recorder, outbox, self.gate
+        )
+        self.attachments = attachments = Attachments(
+            group, term, dispatcher, readers, recorder, outbox, requests, settlements, nodes
+        )
+        self.deliveries = Deliveries(
+            group,
+            state,
+            dispatcher,
+            readers,
+            limits,
+            recorder,
+            read,
+            outbox,
+            requests,
+            publishes,
+            attachments,
+            self.gate,
+            now,
+        )
+        self.commands = QueueCommands(
+            group, state, dispatcher, limits, recorder, outbox, requests, publishes, settlements, attachments
+        )
+        for node in self.attachments.awaited_nodes:
+            self.start_session(node)
+
+    # -- proxies ----------------------------------------------------------------------------------------
+
+    def receive(self, node: int, message: m.Message) -> None:
+        """Handle a publish, acknowledgment or request that ``node`` sends on behalf of its clients."""
+        # Proxies rely on in-order processing, so once one message is deferred, all later ones are too.
+        if self._backlog or (type(message) in _TYPES_WITH_RUNS and len(_runs_of(message)) > MAX_INLINE_RUNS):
+            self.defer(node, message)
+        else:
+            self._dispatch(node, message)
+
+    def defer(self, node: int, message: m.Message) -> None:
+        """Queue a queue protocol message for ``pump`` to handle later. Subsequent messages wait behind it."""
+        self._backlog.append(partial(self._dispatch, node, message))
+
+    def _process_backlog(self) -> bool:
+        """Process deferred work. Return whether some remains for another event loop iteration."""
+        while self._backlog:
+            self._backlog.popleft()()
+            if self.dispatcher.is_out_of_time():
+                break
+        return bool(self._backlog)
+
+    def _run_in_order(self, action: Callable[[int], None], node: int) -> None:
+        """Call ``action(node)`` after all messages that were received before."""
+        if self._backlog:
+            self._backlog.append(partial(action, node))
+        else:
+            action(node)
+
+    def _dispatch(self, node: int, message: m.Message) -> None:
+        if self.commands.closed:
+            return
+        if node in self._handshakes.unanswered and not self._handshakes.is_reply(node, message):
+            return
+        component, handle = self.handlers[type(message)]
+        handle(component(self), node, message)
+
+    def start_session(self, node: int) -> None:
+        """Start the handshake with a node that has (re)connected, so that it resends its open state."""
+        self._run_in_order(self.restart_session, node)
+
+    def restart_session(self, node: int) -> None:
+        """Discard the state of ``node`` and start a handshake now. Handle its earlier messages first."""
+        self._forget_session(node)
+        self.attachments.suspend_node(node)
+        self._handshakes.send_hello(node)
+
+    def _forget_session(self, node: int) -> None:
+        """Drop the requests of ``node`` and all pending replies to it.
+
+        Serials and request numbers are unique only within one process. A reply meant for a node's previous
+        process must not reach the current one, which would match it to its own request. A proxy that is still
+        waiting repeats its request after the next ``Hello``.
+        """
+        self._requests.drop(lambda n, request: n == node)
+        self.outbox.drop_node(node)
+        self.attachments.drop_attach_replies(node)
+        self.commands.drop_node(node)
+        self.publishes.drop_node(node)
+
+    def node_down(self, node: int) -> None:
+        """Requeue the messages that the consumers of an unreachable node hold."""
+        self._run_in_order(self._remove_node, node)
+
+    def _remove_node(self, node: int) -> None:
+        self.attachments.remove_node(node)
+        self._forget_session(node)
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for the consumers of an unreachable node to return."""
+        self._run_in_order(self.attachments.mark_node_present, node)
+
+    # -- requests from the node -----------------------------------------------------------------------
+
+    def offer_batch(self, batch: bytes) -> bool:
+        """Offer a batch of restored messages for enqueueing. See ``Publishes.offer_batch``."""
+        return self.publishes.offer_batch(batch, is_open=not self.commands.closed)
+
+    def remove_forwarded(self, runs: list[Run]) -> None:
+        """Remove messages that a delayed exchange has forwarded to their target queues."""
+        self.settlements.add(SettleOutcome.ACK, runs)
+        self.dispatcher.settle(None, runs)
+
+    # -- the Raft log ---------------------------------------------------------------------------------
+
+    def take_proposals(self, now: int) -> list[tuple[bytes, list[tuple[int, m.Message]]]]:
+        """Return the payloads to propose, in order, each with the replies that wait for its commit.
+
+        ``now`` (ms) is stored with the messages. The caller proposes each payload and then calls
+        ``proposed``. If Raft rejects a proposal, this object must be discarded.
+        """
+        limits, settlements, outbox, requests = self.limits, self.settlements, self.outbox, self._requests
+        publishes = self.publishes.take_entries(now) if self.publishes.batches else []
+        settlement_entries = settlements.take_return_entries(now) + limits.take_entries(now)
+        others = self._take_other_entries(now, piggyback=bool(publishes or settlement_entries))
+        if limits.pending_removals:
+            for outcome, ranges in limits.pending_removals:
+                settlements.add(outcome, ranges)
+            limits.pending_removals.clear()
+        # A deduplication key may be reused as soon as its message is settled, so settlements go first.
+        deduplicates = bool(publishes) and limits.settings.deduplication is not None
+        if settlements.pending and (
+            deduplicates
+            or settlements.is_due(
+                now,
+                piggyback=bool(publishes or settlement_entries or others),
+                is_urgent=self.dispatcher.groups is not None and self._waits_for_acks(),
+            )
+        ):
+            settlement_entries[:0] = settlements.take_entries(now)
+        self._entries_before_publishes = len(settlement_entries) if deduplicates else 0
+        payloads = settlement_entries + publishes if deduplicates else publishes + settlement_entries
+        proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = [
+            (payload, []) for payload in payloads + others
+        ]
+        if not settlements.pending:
+            if outbox.settled_to or outbox.after_settlement:
+                outbox.schedule_settlement_replies(
+                    proposals, self.state.applied, has_pending_requeues=bool(settlements.pending_returns)
+                )
+            # The journal goes last, so that the events in it are committed no later than it is.
+            journal = self.recorder.take(now, piggyback=bool(proposals))
+            if journal is not None:
+                proposals.append((journal, []))
+            if requests.after_settlements and proposals:
+                requests.defer_until_settled(proposals[-1][1])
+        if requests.after_publishes and self.publishes.uncommitted_count:
+            requests.defer_until_committed(proposals)
+        return proposals
+
+    def _take_other_entries(self, now: int, *, piggyback: bool) -> list[bytes]:
+        """Return the entries that neither add nor remove messages."""
+        others = list(self.compactor.take_entries()) if self.compactor.is_active else []
+        if self.deliveries.advance_watermark(now, piggyback=piggyback):
+            others.append(self.deliveries.watermark_entry())
+        is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
+        if is_idle and (keys := self.limits.take_key_entry(now)) is not None:
+            others.append(keys)
+        if (gate := self.gate.take_entry()) is not None:
+            others.append(gate)
+        if self.commands.closed and (close := self.commands.take_close_entry()) is not None:
+            others.append(close)
+        if self.leadership.needs_entry and not (piggyback or others):
+            # Any committed entry confirms leadership. Repeating the watermark changes no state.
+            others.append(self.deliveries.watermark_entry())
+        return others
+
+    def _waits_for_acks(self) -> bool:
+        """Return whether a client is idle until a committed ack releases the next message of a group."""
+        dispatcher = self.dispatcher
+        return bool(
+            self._requests.after_settlements or (dispatcher.has_blocked_groups and dispatcher.has_demand())
+        )
+
+    def proposed(self, index: int, replies: list[tuple[int, m.Message]]) -> None:
+        """Record that the entry at ``index`` was proposed. ``replies`` are released when it commits."""
+        self.outbox.last_index = index
+        self.leadership.proposed(index)
+        if self._entries_before_publishes:
+            self._entries_before_publishes -= 1
+        else:
+            self.limits.proposed(index)
+        if replies:
+            self.outbox.on_commit[index] = replies
+
+    def applied(self, index: int, result: object) -> None:
+        """Handle the ``result`` of ``QueueState.apply`` for the entry at ``index``."""
+        self.leadership.applied(index)
+        if isinstance(result, (Enqueued, OutOfOrder)):
+            self.publishes.applied(result)
+        elif isinstance(result, SettledRuns):
+            self.dispatcher.on_committed(result.runs, result.body_bytes)
+        elif isinstance(result, JournalApplied):
+            self.recorder.applied()
+        elif isinstance(result, Rewritten):
+            self.compactor.applied(result)
+        elif isinstance(result, GateRecord):
+            self.gate.on_committed()
+        elif isinstance(result, Closed):
+            self.delete_reason = result.reason
+        self.limits.applied(index, result)
+        replies = self.outbox.on_commit.pop(index, None)
+        if replies is not None:
+            self._requests.release(replies)
+
+    @property
+    def due(self) -> int:
+        """The time (ms) at which ``pump`` must run again even if no event arrives."""
+        journal = self.recorder.due
+        acks = self.settlements.acks_due if self.settlements.pending else NEVER
+        return min(
+            self.limits.due,
+            self.gate.due,
+            self.commands.close_deadline,
+            acks,
+            NEVER if journal is None else journal,
+        )
+
+    @property
+    def has_uncommitted_changes(self) -> bool:
+        is_proposing = self.outbox.last_index > self.state.applied
+        return is_proposing or bool(self.settlements.pending or self.limits.pending_removals)
+
+    def is_in_use(self) -> bool:
+        """Return whether this call or an earlier one has found a client that publishes or consumes."""
+        has_consumers = bool(self.attachments.consumer_count or self._requests.gets or self.readers)
+        self.was_used |= has_consumers or self.publishes.has_publishers
+        return self.was_used
+
+    def confirm_leadership(self, suspicion_count: int) -> bool:
+        """Return whether leadership is confirmed. If it is not, request an entry that confirms it."""
+        self.leadership.suspicion_count = suspicion_count
+        self.leadership.is_requested |= not self.leadership.is_confirmed
+        return self.leadership.is_confirmed
+
+    def _needs_leadership_check(self) -> bool:
+        """Return whether the leader is about to deliver messages or reveal the queue's state."""
+        dispatcher = self.dispatcher
+        waiting = (
+            self._requests.gets or self._requests.commands or self.readers or self.limits.has_dead_letters
+        )
+        return bool(waiting) or (dispatcher.ready > 0 and dispatcher.has_demand())
+
+    def _count_possible_consumers(self) -> int:
+        """Count the consumers, and the unreachable nodes that may have some."""
+        attachments = self.attachments
+        return attachments.consumer_count + len(attachments.absent_nodes) + len(attachments.unreported_nodes)
+
+    def pump(self, now: int = 0, suspicion_count: int = 0) -> bool:
+        """Send confirms, deliver messages and serve requests. Return whether work remains.
+
+        ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
+        While ``Publishes.is_held``, only commands are served.
+        """
+        dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self.commands
+        attachments, leadership = self.attachments, self.leadership
+        leadership.suspicion_count = suspicion_count
+        is_gated = dispatcher.is_gated = self.gate.update(limits.settings.gate, now)
+        self.publishes.send_confirms()
+        if self._backlog and self._process_backlog():
+            return True
+        deadline = commands.take_close_deadline(now)
+        if requests.after_publishes and not self.publishes.uncommitted_count:
+            late, requests.after_publishes = requests.after_publishes, []
+            requests.release(list(late))
+        # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
+        if (
+            attachments.attach_replies
+            and not attachments.awaited_nodes
+            and self.confirm_leadership(suspicion_count)
+        ):
+            attachments.send_attach_replies()
+        # Until every node has reported its unacked messages, a delivery could go to a second consumer.
+        if attachments.awaited_nodes:
+            return False
+        # Requeued messages go before newer ones, and purged messages must not be delivered.
+        if self.settlements.pending_returns and self.settlements.process_returns():
+            return True
+        if commands.purges and commands.process_purges():
+            return True
+        if dispatcher.groups is not None:
+            dispatcher.groups.start_iteration(dispatcher.is_out_of_time)
+        if requests.after_settlements and not (dispatcher.settling or self.publishes.uncommitted_count):
+            requests.release_after_settlements()
+        limits.before_deliveries(now)
+        if dispatcher.recipients is not None:
+            dispatcher.recipients.start_iteration(dispatcher.is_out_of_time)
+        if not leadership.is_confirmed and self._needs_leadership_check():
+            leadership.is_requested = True
+            return False
+        if self.publishes.is_held():
+            commands.serve(now, deadline)
+            return commands.process_purges()
+        awaits_requeues = limits.awaits_requeues
+        has_more, done = (False, False) if awaits_requeues else self._serve_consumers(now)
+        has_more |= limits.after_deliveries(done, self._count_possible_consumers)
+        while limits.revoked:
+            attachments.revoke(limits.revoked.pop())
+        if limits.is_over_share:
+            # Otherwise only publishes start a compaction, and they are held back now.
+            self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
+        if limits.is_queue_expired:
+            commands.close(Reason.EXPIRED)
+        if requests.gets and not awaits_requeues:
+            has_more |= self.deliveries.serve_gets(now)
+        if is_gated and not awaits_requeues:
+            has_demand = dispatcher.has_demand() or bool(requests.gets)
+            self.gate.finish(
+                has_backlog=dispatcher.ready > 0,
+                has_demand=has_demand,
+                delayed_count=len(dispatcher.parked),
+                blocked_count=self._count_blocked(),
+            )
+        if self.readers:
+            has_more |= self.deliveries.serve_readers()
+        if requests.commands:
+            commands.serve(now, deadline)
+            has_more |= commands.process_purges()
+        return has_more or bool(dispatcher.expired) or dispatcher.is_searching
+
+    def _count_blocked(self) -> int:
+        """Return the number of ready messages if all of them wait for their message group, or else 0.
+
+        ``Gate.finish`` uses it, so that a blocked group does not keep a resume rate or an open breaker in force.
+        """
+        dispatcher, gate = self.dispatcher, self.gate
+        if dispatcher.groups is None or not gate.ends_with_backlog:
+            return 0
+        # A probe's group continues as soon as the probe is settled, and provides the next probe.
+        if gate.probes is not None and dispatcher.settling:
+            return 0
+        return dispatcher.ready if dispatcher.groups.next() is None and not dispatcher.may_have_more() else 0
+
+    def _serve_consumers(self, now: int) -> tuple[bool, bool]:
+        """Deliver to consumers. Return whether work remains, and whether all deliverable messages are delivered."""
+        dispatcher = self.dispatcher
+        ready = dispatcher.ready
+        if dispatcher.groups is None and not ready:
+            return False, True
+        if dispatcher.has_demand() and self.deliveries.serve_consumers(ready, now):
+            return True, False
+        if dispatcher.is_searching:
+            return False, False
+        # Messages that the gate withholds expire and overflow like those of a queue without consumers.
+        is_withheld = dispatcher.is_gated and not self.gate.allowance
+        is_waiting = self.state.watermark < self.state.next_position and dispatcher.has_demand()
+        return False, is_withheld or not (is_waiting and dispatcher.is_blocked_by_watermark())

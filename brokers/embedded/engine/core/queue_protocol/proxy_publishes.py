@@ -1,0 +1,446 @@
+"""The publishing part of a proxy: batches, their flow control and their confirms."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from brokers.embedded.engine.core.amqp.properties import EXPIRATION
+from brokers.embedded.engine.core.client import ConfirmSink
+from brokers.embedded.engine.core.messages.sampling import Sampler
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.deduplication import create_unique_key
+from brokers.embedded.engine.core.queue_protocol import messages as m
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.accounting import VhostUsage
+    from brokers.embedded.engine.core.queue_protocol.copies import Copier
+    from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+
+MAX_BATCH_BYTES = 512 * 1024
+MAX_BATCH_MESSAGES = 4096
+"""A batch is closed when it reaches either limit."""
+MIN_SHARED_MESSAGE_BYTES: Final = 256
+"""A waiting batch of larger messages is encoded only when it is sent, so that a fan-out shares them."""
+FLAGS_OFFSET: Final = 12
+"""The offset of the first octet of property flags in a content header."""
+EXPIRATION_FLAG: Final = EXPIRATION >> 8
+"""The flag of the ``expiration`` property in the octet at ``FLAGS_OFFSET``."""
+
+
+_BatchContent = tuple[list[int], list[bytes | memoryview], int, int, list[entries.DeduplicationKey]]
+"""The arguments of ``entries.encode_batch`` that follow the serial."""
+
+
+class ConfirmRange:
+    """Consecutive messages in a batch that are confirmed to the same publisher (None: no confirm wanted)."""
+
+    __slots__ = ("batch_index", "first", "last", "sink")
+
+    def __init__(self, sink: ConfirmSink | None, tag: int, batch_index: int) -> None:
+        self.sink = sink
+        self.first = self.last = tag
+        self.batch_index = batch_index
+        """Index of the first message within its batch."""
+
+
+class Batch:
+    """A closed batch that is not committed yet."""
+
+    __slots__ = ("closed_at", "confirms", "encode", "is_sent", "publish", "serial", "size")
+
+    def __init__(self, serial: int, size: int, confirms: list[ConfirmRange], closed_at: float) -> None:
+        self.serial = serial
+        self.size = size
+        self.confirms = confirms
+        self.closed_at = closed_at
+        self.is_sent = False
+        self.publish: m.Publish | None = None
+        self.encode: Callable[[int], m.Publish] | None = None
+        """Returns ``publish`` for a serial, if that is not encoded yet."""
+
+
+class PublishBacklog:
+    """The uncommitted publishes from one node to all queues, and the flow control for sending them.
+
+    Batches go to queue leaders only while the disks have room. Once a batch is a log entry, no later entry
+    can be written before it, so an entry that does not fit would block the log.
+    """
+
+    __slots__ = ("allowance", "blocked", "max_batch_bytes", "on_full", "proxies", "vhosts", "window_bytes")
+
+    def __init__(self) -> None:
+        self.vhosts: dict[str, VhostBacklog] = {}
+        self.window_bytes = 1 << 40
+        """Limits each virtual host's batches that are sent and not yet committed. Sending copies a batch."""
+        self.on_full: Callable[[str], object] = len
+        """Called with the name of a virtual host whose backlog exceeds ``window_bytes``."""
+        self.proxies: dict[QueueProxy, None] = {}
+        """The queue proxies that have uncommitted batches (an ordered set)."""
+        self.allowance = inf
+        """Bytes that may be sent now.
+
+        The last batch may exceed it, and the excess is deducted from the next value.
+        """
+        self.max_batch_bytes = inf
+        """Size of the largest batch that the disks have room for."""
+        self.blocked = False
+        """True during a disk alarm. Only messages that move between queues may then be sent."""
+
+    @property
+    def size(self) -> int:
+        return sum([backlog.size for backlog in self.vhosts.values()])
+
+    def get_vhost(self, usage: VhostUsage) -> VhostBacklog:
+        backlog = self.vhosts.get(usage.name)
+        if backlog is None or backlog.usage is not usage:
+            backlog = self.vhosts[usage.name] = VhostBacklog(self, usage)
+        return backlog
+
+    def try_reserve(self, size: int) -> bool:
+        """Reserve ``size`` of the bytes that may be sent to queue leaders now.
+
+        Return False if the batch must wait.
+        """
+        if self.allowance <= 0 or size > self.max_batch_bytes:
+            return False
+        self.allowance -= size
+        return True
+
+    def allow(self, allowance: float, max_batch_bytes: float) -> None:
+        """Set how many bytes may be sent to queue leaders, minus any excess that was sent before."""
+        self.allowance = min(self.allowance, 0.0) + allowance
+        self.max_batch_bytes = max_batch_bytes
+
+
+class VhostBacklog:
+    """One virtual host's part of a ``PublishBacklog``. A message counts once for each of its queues."""
+
+    def __init__(self, node: PublishBacklog, usage: VhostUsage) -> None:
+        self.node = node
+        self.usage = usage
+        self.size = 0
+        self.sent_bytes = 0
+        self.exempt_bytes = 0
+        """The part of ``size`` that waits for stalled queues, and does not delay the others."""
+        self.exempt_sent_bytes = 0
+        self.forwarded_bytes = 0
+        """The messages that the broker itself has in flight. See ``node.queues.forwarder``."""
+        self.restriction = ""
+        """Why the virtual host may store no more messages, or an empty string."""
+        self.blocks_copies = False
+        """True if the restriction also applies to internal messages that go to several queues."""
+        self.waiting: dict[QueueProxy, None] = {}
+        """The proxies whose next batch waits for room in the window, in order."""
+
+    @property
+    def has_room(self) -> bool:
+        return self.sent_bytes - self.exempt_sent_bytes < self.node.window_bytes
+
+    def resume(self) -> None:
+        """Send the waiting batches that fit in the window now."""
+        while self.waiting and self.has_room:
+            proxy = next(iter(self.waiting))
+            del self.waiting[proxy]
+            proxy.publishes.send_pending_batches()
+
+
+class ProxyPublishes:
+    """Collects a node's publishes to one queue into batches, and retains each batch until it is committed."""
+
+    def __init__(self, proxy: QueueProxy, origin: int, backlog: VhostBacklog) -> None:
+        self._proxy = proxy
+        self._origin = origin
+        self.backlog = backlog
+        self._node_backlog = backlog.node
+        self.is_durable = True
+        self.restriction = ""
+        """Why the queue may store no more messages, or an empty string. Its batches then wait."""
+        self.sent_bytes = 0
+        self.backlog_bytes = 0
+        """Bytes that this node has published to the queue and that are not committed yet."""
+        self.committed_batches = 0
+        self.samplers: list[Sampler] = []
+        """The live tails of the queue. They see each batch once, even if it is resent to a new leader."""
+        self.has_internal_messages = False
+        """True if an unsent batch has messages that another queue retains until they arrive, such as dead
+        letters.
+        """
+        self.has_internal_copies = False
+        """True if one of those messages also goes to another queue."""
+        self.ends: list[int] = []
+        """The end offset of each message in the current batch."""
+        self._parts: list[bytes | memoryview] = []
+        self._size = 0
+        self._body_bytes = 0
+        self._flags = 0
+        """The union of the first octets of the batch's property flags, so that the leader need not parse them."""
+        self._batch_flag = 0
+        self._confirms: list[ConfirmRange] = []
+        self._keys: list[entries.DeduplicationKey] = []
+        self.copier: Copier | None = None
+        """Set for an MQTT session queue, which stores a copy of a message for each recipient."""
+        self.serial = 0
+        """The sequence number of the last closed batch."""
+        self.sent_serial = 0
+        """The sequence number of the last batch sent to the leader."""
+        self.unconfirmed: deque[Batch] = deque()
+        self._accepted_counts: dict[int, int] = {}
+        """The number of accepted messages in each partly rejected batch, by its sequence number."""
+        self._nacks_after_deletion = True
+        """True if publishes fail once the queue is deleted, instead of being confirmed."""
+
+    def add(
+        self,
+        sink: ConfirmSink | None,
+        tag: int,
+        route: bytes,
+        header: bytes,
+        body: bytes | memoryview,
+        is_copy: bool = False,
+    ) -> None:
+        """Add a message to the current batch. ``sink`` gets a confirm for ``tag`` after the commit.
+
+        A message that ``is_copy`` already names its recipient, and bypasses ``copier``.
+        """
+        if self.copier is not None and not is_copy:
+            self.copier.add(sink, tag, route, header, body)
+            return
+        header_size, body_size = len(header), len(body)
+        self._parts += (entries.message_prefix(route, header), route, header, body)
+        self._size += entries.MESSAGE_PREFIX + len(route) + header_size + body_size
+        self._body_bytes += body_size
+        if header_size > FLAGS_OFFSET:
+            self._flags |= header[FLAGS_OFFSET]
+        self.ends.append(self._size)
+        confirms = self._confirms
+        if sink is not None:
+            if confirms and (latest := confirms[-1]).sink is sink and latest.last == tag - 1:
+                latest.last = tag
+            else:
+                confirms.append(ConfirmRange(sink, tag, len(self.ends) - 1))
+        elif confirms and confirms[-1].sink is not None:
+            confirms.append(ConfirmRange(None, 0, len(self.ends) - 1))
+        if self._size >= MAX_BATCH_BYTES or len(self.ends) >= MAX_BATCH_MESSAGES:
+            self.close_batch()
+        if not self._proxy.is_flush_scheduled:  # This saves a call for each message.
+            self._proxy.schedule_flush()
+
+    def add_unique(
+        self,
+        sink: ConfirmSink,
+        tag: int,
+        route: bytes,
+        header: bytes,
+        body: bytes | memoryview,
+        keys: Sequence[bytes],
+    ) -> None:
+        """Add a message that the queue drops, and still confirms, if it has recently seen one of ``keys``."""
+        if self.copier is None:
+            for key in keys:
+                self.add_next_key(key)
+            self.add(sink, tag, route, header, body)
+        else:
+            self.copier.add(sink, tag, route, header, body, keys)
+
+    def add_alone(
+        self, flag: int, sink: ConfirmSink, tag: int, route: bytes, header: bytes, body: bytes | memoryview
+    ) -> None:
+        """Add a message in a batch of its own, which has ``flag``."""
+        self.set_batch_flag(flag)
+        self.add(sink, tag, route, header, body)
+        self.set_batch_flag(0)
+
+    def set_batch_flag(self, flag: int) -> None:
+        """Put the next messages into batches with ``entries.RETRY_FLAG``, ``entries.FORWARDED_FLAG`` or neither."""
+        if flag != self._batch_flag and self.ends:
+            internal = self.has_internal_messages, self.has_internal_copies
+            self.close_batch()
+            if flag:  # The caller has already set these for the next message.
+                self.has_internal_messages, self.has_internal_copies = internal
+        self._batch_flag = flag
+
+    def add_next_key(self, key: bytes) -> None:
+        self._keys.append(create_unique_key(len(self.ends), key))
+
+    def count_held(self, size: int) -> None:
+        """Apply back-pressure for ``size`` more bytes that are not committed."""
+        backlog = self.backlog
+        backlog.size += size
+        self.backlog_bytes += size
+        if size > 0 and backlog.size - backlog.exempt_bytes > self._node_backlog.window_bytes:
+            self._node_backlog.on_full(backlog.usage.name)
+
+    def close_batch(self) -> None:
+        """Encode the current batch, which must not be empty, and send it unless an earlier one is waiting."""
+        if self._flags & EXPIRATION_FLAG and self._proxy.settlements.delays_acks:
+            self._proxy.settlements.stop_delaying_acks()
+        self.serial += 1
+        parts = self._parts
+        for sampler in self.samplers:
+            for route, header, body in zip(parts[1::4], parts[2::4], parts[3::4], strict=True):
+                sampler.offer(bytes(route), bytes(header), body)
+        measurements = self._proxy.measurements
+        measurements[self._proxy.group, "message_size"].add_all(list(map(len, parts[3::4])))
+        batch = Batch(self.serial, self._size, self._confirms, measurements.clock())
+        content = (self.ends, parts, self._flags << 8 | self._batch_flag, self._body_bytes, self._keys)
+        self._node_backlog.proxies[self._proxy] = None
+        self.count_held(batch.size)
+        self.unconfirmed.append(batch)
+        self.ends, self._parts, self._confirms, self._keys = [], [], [], []
+        self._size = self._body_bytes = self._flags = 0
+        leader = self._proxy.leader
+        if leader is not None and self.sent_serial == self.serial - 1 and self._reserve(batch):
+            batch.publish = self._encode(content, batch.serial)
+            self._send_batch(leader, batch)
+        elif batch.size < MIN_SHARED_MESSAGE_BYTES * len(content[0]):
+            batch.publish = self._encode(content, batch.serial)
+        else:
+            batch.encode = partial(self._encode, content)
+
+    def _encode(self, content: _BatchContent, serial: int) -> m.Publish:
+        ends, parts, flags, body_bytes, keys = content
+        # Keep a large final body separate to avoid copying it.
+        rest = parts.pop() if len(parts[-1]) >= MAX_BATCH_BYTES and not keys else b""
+        encoded = entries.encode_batch(self._origin, serial, ends, parts, flags, body_bytes, keys)
+        return m.Publish(self._proxy.group, encoded, rest)
+
+    def _reserve(self, batch: Batch) -> bool:
+        """Return whether flow control allows the next batch to be sent now, and count it as sent if so."""
+        backlog = self.backlog
+        # Subscribers get their retained messages through the transient session queue even if the disks are full.
+        needs_disk = self.copier is None or self.is_durable
+        if needs_disk and self._node_backlog.blocked and not self.has_internal_messages:
+            return False
+        # A message that moves between durable queues needs no more memory or disk space in the end.
+        is_internal = self.has_internal_messages
+        if self.restriction and not (batch.is_sent or (is_internal and self.is_durable)):
+            return False
+        # Internal messages count toward the limit while they wait, so they could keep it exceeded forever.
+        is_exempt = is_internal and not (backlog.blocks_copies and self.has_internal_copies)
+        if backlog.restriction and needs_disk and not (batch.is_sent or is_exempt):
+            return False
+        if not (batch.is_sent or backlog.has_room):
+            backlog.waiting[self._proxy] = None
+            return False
+        if needs_disk and not self._node_backlog.try_reserve(batch.size):
+            return False
+        if not batch.is_sent:
+            batch.is_sent = True
+            self.sent_bytes += batch.size
+            backlog.sent_bytes += batch.size
+        return True
+
+    def _send_batch(self, leader: int, batch: Batch) -> None:
+        if batch.encode is not None:
+            batch.publish, batch.encode = batch.encode(batch.serial), None
+        self.sent_serial = batch.serial
+        if batch.serial >= self.serial:
+            self.has_internal_messages = self.has_internal_copies = False
+        if batch.publish is not None:
+            self._proxy.send(leader, batch.publish)
+
+    @property
+    def waiting_sinks(self) -> Iterator[ConfirmSink]:
+        """The publishers that wait for a confirm, with repetitions."""
+        for batch in self.unconfirmed:
+            yield from [confirm.sink for confirm in batch.confirms if confirm.sink is not None]
+
+    @property
+    def has_unsent_batches(self) -> bool:
+        has_copies = self.copier is not None and self.copier.has_work
+        return self._proxy.leader is not None and (self.sent_serial < self.serial or has_copies)
+
+    def send_pending_batches(self) -> None:
+        leader = self._proxy.leader
+        if leader is None:
+            return
+        for batch in self.unconfirmed:
+            if batch.serial > self.sent_serial:
+                if not self._reserve(batch):
+                    break
+                self._send_batch(leader, batch)
+
+    def resend(self) -> None:
+        """Send all uncommitted batches to a new leader."""
+        self.sent_serial = self.serial - len(self.unconfirmed)
+        self.send_pending_batches()
+
+    def on_published(self, node: int, message: m.Published) -> None:
+        waiting = self.unconfirmed
+        while waiting and waiting[0].serial <= message.serial:
+            batch = waiting.popleft()
+            self.backlog.size -= batch.size
+            self.backlog_bytes -= batch.size
+            if batch.is_sent:
+                self.backlog.sent_bytes -= batch.size
+                self.sent_bytes -= batch.size
+            self.committed_batches += 1
+            if not waiting:
+                del self._node_backlog.proxies[self._proxy]
+            accepted = self._accepted_counts.pop(batch.serial, MAX_BATCH_MESSAGES)
+            confirmed = 0
+            for confirm in batch.confirms:
+                sink, first, last = confirm.sink, confirm.first, confirm.last
+                if sink is None:
+                    continue
+                confirmed += last - first + 1
+                first_rejected = max(first, first + accepted - confirm.batch_index)
+                if first < first_rejected:
+                    sink.on_acked(first, min(last, first_rejected - 1))
+                if first_rejected <= last:
+                    (sink.missed if self._proxy.is_deleted else sink.on_nacked)(first_rejected, last)
+            if confirmed:
+                measurements = self._proxy.measurements
+                latency_s = measurements.clock() - batch.closed_at
+                measurements[self._proxy.group, "confirm_latency"].add(latency_s, confirmed)
+        if self.copier is not None and self.copier.has_work:
+            self._proxy.schedule_flush()
+        if self.backlog.waiting:
+            self.backlog.resume()
+
+    def on_batch_truncated(self, node: int, message: m.BatchTruncated) -> None:
+        self._accepted_counts[message.serial] = message.accepted
+
+    def on_unknown_origin(self, node: int, message: m.UnknownOrigin) -> None:
+        if message.origin != self._origin:
+            return  # A duplicate: the origin has already been replaced.
+        self._start_new_origin()
+        self._accepted_counts.clear()
+        for batch in self.unconfirmed:
+            batch.serial = self.serial = self.serial + 1
+            if batch.publish is not None:
+                encoded = entries.renumber_batch(batch.publish.batch, self._origin, self.serial)
+                batch.publish = replace(batch.publish, batch=encoded)
+        self.send_pending_batches()
+
+    def _start_new_origin(self) -> None:
+        """Switch to a new sender ID: the log may lack our last batches and accepts none after a gap."""
+        self._origin += 1
+        self.serial = self.sent_serial = 0
+
+    def _reject_unconfirmed(self) -> None:
+        """Fail all unconfirmed publishes."""
+        if not self.unconfirmed:
+            return
+        self._accepted_counts = {batch.serial: 0 for batch in self.unconfirmed}
+        self.on_published(0, m.Published(self._proxy.group, self.serial))
+        self._start_new_origin()
+
+    def end_unconfirmed(self) -> None:
+        """Fail or confirm all unconfirmed publishes, because the queue is deleted or has crashed."""
+        if self._nacks_after_deletion:
+            self._reject_unconfirmed()
+        self.on_published(0, m.Published(self._proxy.group, self.serial))
+
+    def on_queue_closed(self, lost: bool) -> None:
+        """Fail all publishes if ``lost`` is true, and otherwise confirm them. The same applies to later ones."""
+        self._nacks_after_deletion = lost
+        if self.ends:
+            self.close_batch()
+        self.end_unconfirmed()

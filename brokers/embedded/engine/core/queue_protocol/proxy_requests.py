@@ -1,0 +1,114 @@
+"""The part of a proxy that asks the leader to count, purge or close its queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue_protocol import messages as m
+
+if TYPE_CHECKING:
+    from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+
+
+@dataclass(slots=True)
+class _PendingRequest:
+    message: m.Query | m.Close
+    done: Callable[[int | None, int], None]
+    end: int = m.ALL_POSITIONS
+    """The queue position below which a purge removes messages (see ``messages.Prepare``)."""
+    was_sent: bool = False
+    """True if a purge or ``Close`` has been sent to a leader, which may have executed it."""
+
+    @property
+    def changes_state(self) -> bool:
+        return isinstance(self.message, m.Close) or self.message.purge
+
+
+class ProxyRequests:
+    """Retains a node's requests to one queue until a leader has answered them."""
+
+    def __init__(self, proxy: QueueProxy) -> None:
+        self._proxy = proxy
+        self._next_request = 0
+        self.pending: dict[int, _PendingRequest] = {}
+        self.limit_callbacks: dict[int, Callable[[], None]] = {}
+        """Callbacks that wait for the leader to apply a prefetch limit, by request number."""
+
+    def count_or_purge(self, purge: bool, done: Callable[[int | None, int], None]) -> int:
+        """Count or purge the ready messages. Return a request number for ``withdraw``.
+
+        Calls ``done(ready or purged, consumers)``, or ``done(None, 0)`` if the queue is deleted first.
+        """
+        return self._request(m.Query(self._proxy.group, self._next_request, purge), done)
+
+    def close(self, if_unused: bool, if_empty: EmptyCheck, done: Callable[[int | None, int], None]) -> int:
+        """Close the queue for deletion if the conditions hold. Return a request number for ``withdraw``.
+
+        Calls ``done(ready, consumers)`` (see ``messages.QueryResponse``), or ``done(None, 0)`` if the queue
+        is deleted before the request was sent.
+        """
+        return self._request(m.Close(self._proxy.group, self._next_request, if_unused, if_empty), done)
+
+    def await_limit(self, on_applied: Callable[[], None]) -> None:
+        """Call ``on_applied`` once the leader has applied the prefetch limit that was just sent, or is lost."""
+        self.limit_callbacks[self._next_request] = on_applied
+        self._proxy.send_to_leader(m.Query(self._proxy.group, self._next_request, False))
+        self._next_request += 1
+
+    def withdraw(self, number: int) -> bool:
+        """Drop a request, so that no later leader receives it. Return whether it may still take effect."""
+        request = self.pending.pop(number, None)
+        if request is None:
+            return False
+        if request.changes_state and self._proxy.leader is not None:
+            self._proxy.send(self._proxy.leader, m.Withdraw(self._proxy.group, number))
+        return request.was_sent
+
+    def _request(self, message: m.Query | m.Close, done: Callable[[int | None, int], None]) -> int:
+        request = self.pending[message.request] = _PendingRequest(message, done)
+        self._next_request += 1
+        self._proxy.send_buffered()
+        self._send_request(request)
+        return message.request
+
+    def _send_request(self, request: _PendingRequest) -> None:
+        if request.changes_state:
+            self._proxy.send_to_leader(m.Prepare(self._proxy.group, request.message.request, request.end))
+        else:
+            self._proxy.send_to_leader(request.message)
+
+    def resend(self) -> None:
+        """Send all unanswered requests to a new leader."""
+        for request in self.pending.values():
+            self._send_request(request)
+
+    def on_prepared(self, node: int, message: m.Prepared) -> None:
+        request = self.pending.get(message.request)
+        if request is not None and node == self._proxy.leader:
+            request.end, request.was_sent = message.end, True
+            self._proxy.send(node, request.message)
+
+    def on_query_response(self, node: int, message: m.QueryResponse) -> None:
+        if message.request in self.pending:
+            self.pending.pop(message.request).done(message.ready, message.consumers)
+        elif message.request in self.limit_callbacks:
+            self.limit_callbacks.pop(message.request)()
+
+    def complete_limit_callbacks(self) -> None:
+        """Complete the prefetch changes that a lost leader will not confirm.
+
+        The next leader gets the new limits.
+        """
+        limits, self.limit_callbacks = self.limit_callbacks, {}
+        for on_applied in limits.values():
+            on_applied()
+
+    def on_queue_closed(self) -> None:
+        """Complete all pending requests without the leader, because the queue is deleted or has crashed."""
+        requests, self.pending = self.pending, {}
+        for request in requests.values():
+            # A ``Close`` that was sent may be what deleted the queue, so it must not be repeated on a successor.
+            request.done(0 if isinstance(request.message, m.Close) and request.was_sent else None, 0)

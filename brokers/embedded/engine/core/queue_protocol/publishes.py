@@ -1,0 +1,179 @@
+"""The publish path of a queue leader: accept each batch exactly once, propose it, and confirm it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE, DeduplicationRule, extract_keys
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import DeduplicationKey, EntryMessages
+from brokers.embedded.engine.core.queue.journal import MessageEvent
+from brokers.embedded.engine.core.queue.priorities import has_high_priority
+from brokers.embedded.engine.core.queue.state import Enqueued, OutOfOrder, QueueState
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import ExpiryAndLimits
+from brokers.embedded.engine.core.queue_protocol.outbox import Outbox
+from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+
+
+class Publishes:
+    """Publish batches, from their arrival at the leader until they are confirmed to the publishing node."""
+
+    def __init__(
+        self,
+        group: int,
+        state: QueueState,
+        dispatcher: Dispatcher,
+        limits: ExpiryAndLimits,
+        recorder: Recorder,
+        outbox: Outbox,
+    ) -> None:
+        self._group = group
+        self._state = state
+        self._dispatcher = dispatcher
+        self._limits = limits
+        self._recorder = recorder
+        self._outbox = outbox
+        self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
+        """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
+        self.is_held: Callable[[], bool] = bool
+        """Returns whether the site may have been replaced (see ``site_guard``), so that confirms must wait."""
+        self._accepted_serials = dict(state.origins)
+        self._origin_nodes: dict[int, int] = {}
+        self.batches: deque[bytes] = deque()
+        """The accepted batches that are not proposed yet."""
+        self._batch_properties: deque[tuple[list[DeduplicationKey], bool]] = deque()
+        """For each batch in ``batches``, its deduplication keys and whether it has a high-priority message."""
+        self.has_seen_high_priority = False
+        """True once this leader has accepted a high-priority message for a quorum queue."""
+        self._uncommitted_sizes: deque[int] = deque()
+        """The message count of each accepted but unapplied batch, including those in ``batches``."""
+        self.uncommitted_count = 0
+        """The sum of ``_uncommitted_sizes``."""
+        self._serials_to_confirm: dict[int, int] = {}
+
+    @property
+    def has_publishers(self) -> bool:
+        return bool(self._origin_nodes)
+
+    def offer_batch(self, batch: bytes, *, is_open: bool) -> bool:
+        """Offer a batch of restored messages for enqueueing. Return whether it is accepted by now.
+
+        Only the sender's next batch number is accepted; offer any other batch again later. No confirm is sent, so
+        watch ``QueueState.origins`` for the commit.
+        """
+        origin, serial, count = entries.batch_identity(batch)
+        accepted = self._accepted_serials.get(origin, 0)
+        if serial == accepted + 1 and is_open:
+            self._accept(batch, origin, serial, count)
+        return serial <= self._accepted_serials.get(origin, 0)
+
+    def on_publish(self, node: int, message: m.Publish) -> None:
+        origin, serial, count = entries.batch_identity(message.batch)
+        self._origin_nodes[origin] = node
+        accepted = self._accepted_serials.get(origin, 0)
+        # A proxy resends unconfirmed batches to each new leader. Serials ensure that each is accepted only
+        # once. A duplicate of an accepted but unapplied batch needs no reply: it is confirmed when the
+        # original is applied.
+        if serial == accepted + 1:
+            self._accept(message.batch + message.rest, origin, serial, count)
+        elif serial <= self._state.origins.get(origin, 0):
+            for truncated_serial, accepted_count in self._state.accepted_counts.get(origin, {}).items():
+                if truncated_serial >= serial:
+                    self._outbox.messages.append(
+                        (node, m.BatchTruncated(self._group, truncated_serial, accepted_count))
+                    )
+            self._serials_to_confirm[node] = self._state.origins[origin]
+            self.send_confirms()
+        elif origin not in self._accepted_serials:
+            self._outbox.messages.append((node, m.UnknownOrigin(self._group, origin)))
+
+    def _accept(self, batch: bytes, origin: int, serial: int, count: int) -> None:
+        self._accepted_serials[origin] = serial
+        unique_keys = None
+        if batch[0] == entries.KEYED:
+            batch, unique_keys = entries.split_keys(batch)
+        self.batches.append(batch)
+        is_high = self._limits.settings.has_priority_tiers and has_high_priority(batch)
+        self.has_seen_high_priority |= is_high
+        keys = self._deduplication_keys(batch)
+        if unique_keys:
+            keys = sorted(unique_keys + keys, key=attrgetter("batch_index"))
+        self._batch_properties.append((keys, is_high))
+        self._uncommitted_sizes.append(count)
+        self.uncommitted_count += count
+
+    def _deduplication_keys(self, batch: bytes) -> list[DeduplicationKey]:
+        """Extract the batch's deduplication keys.
+
+        This runs on arrival, because one event loop iteration may propose many batches.
+        """
+        rule, exchanges = self._limits.settings.deduplication, self.exchange_deduplication()
+        if rule is None and not exchanges:
+            return []
+        if rule is not None and rule.scope == IN_QUEUE and rule.size:
+            # The rule's size limit counts only ready messages.
+            rule = rule._replace(size=rule.size + len(self._dispatcher.held))
+        return extract_keys(EntryMessages(batch), rule, exchanges)
+
+    def take_entries(self, now: int) -> list[bytes]:
+        """Return one log entry for each batch that was accepted since the last call."""
+        return [self._take_entry(now) for _ in range(len(self.batches))]
+
+    def _take_entry(self, now: int) -> bytes:
+        keys, is_high = self._batch_properties.popleft()
+        repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
+        accepted_count = self._limits.admit(self.batches[0], repeated_count)
+        return entries.encode_publish(now, entries.take_batch(self.batches), accepted_count, keys, is_high)
+
+    def applied(self, result: Enqueued | OutOfOrder) -> None:
+        """Handle the result of applying the oldest uncommitted batch."""
+        self.uncommitted_count -= self._uncommitted_sizes.popleft()
+        if isinstance(result, Enqueued):
+            self._dispatcher.on_enqueued(result.base)
+            node = self._origin_nodes.get(result.origin)
+            if node is not None:
+                self._serials_to_confirm[node] = result.serial
+                if result.rejected:
+                    self._outbox.messages.append(
+                        (node, m.BatchTruncated(self._group, result.serial, result.size))
+                    )
+            if self._state.keys:
+                self._record_duplicates(result)
+        else:
+            self._forget_origin(result.origin)
+
+    def send_confirms(self) -> None:
+        """Send each node the sequence number of its last committed publish batch."""
+        if self._serials_to_confirm and not self.is_held():
+            for node, serial in self._serials_to_confirm.items():
+                self._outbox.messages.append((node, m.Published(self._group, serial)))
+            self._serials_to_confirm.clear()
+
+    def drop_node(self, node: int) -> None:
+        """Stop confirming the batches that ``node`` sent before it reconnected."""
+        self._origin_nodes = {origin: owner for origin, owner in self._origin_nodes.items() if owner != node}
+        self._serials_to_confirm.pop(node, None)
+
+    def _forget_origin(self, origin: int) -> None:
+        """Notify a node that the queue has forgotten its sender ID (``origin``) and rejects its batches."""
+        self._accepted_serials.pop(origin, None)
+        node = self._origin_nodes.pop(origin, None)
+        if node is None:
+            return
+        serial = self._serials_to_confirm.pop(node, None)
+        if serial is not None:  # The proxy must get this confirm before it renumbers the rest.
+            self._outbox.messages.append((node, m.Published(self._group, serial)))
+        self._outbox.messages.append((node, m.UnknownOrigin(self._group, origin)))
+
+    def _record_duplicates(self, published: Enqueued) -> None:
+        """Record the messages of a batch that were dropped as duplicates."""
+        state = self._state
+        first, end = published.base, published.base + published.size
+        for low, high in (*state.settled.gaps(first, end), (end, end)):
+            if first < low:
+                self._recorder.record_run(MessageEvent.REPEATED, None, first, low)
+            first = high

@@ -1,0 +1,207 @@
+"""Requests that concern a whole queue: message counts, purge and delete."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.entries import Run, SettleOutcome
+from brokers.embedded.engine.core.queue.intervals import count_positions
+from brokers.embedded.engine.core.queue.journal import MessageEvent
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.attachments import Attachments
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
+from brokers.embedded.engine.core.queue_protocol.outbox import Command, Outbox, PendingRequests
+from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
+from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
+from brokers.embedded.engine.core.queue_protocol.settlements import MAX_RUNS_PER_ENTRY, Settlements
+
+CLOSE_GRACE_MS: Final = 3000
+"""How long an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
+PREPARE_TTL_MS: Final = 5000
+"""How long a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
+NO_NODE: Final = 0
+
+
+class QueueCommands:
+    """Serves ``Query``, ``Prepare`` and ``Close`` requests at the queue leader."""
+
+    def __init__(
+        self,
+        group: int,
+        state: QueueState,
+        dispatcher: Dispatcher,
+        limits: ExpiryAndLimits,
+        recorder: Recorder,
+        outbox: Outbox,
+        requests: PendingRequests,
+        publishes: Publishes,
+        settlements: Settlements,
+        attachments: Attachments,
+    ) -> None:
+        self._group = group
+        self._state = state
+        self._dispatcher = dispatcher
+        self._limits = limits
+        self._recorder = recorder
+        self._outbox = outbox
+        self._requests = requests
+        self._publishes = publishes
+        self._settlements = settlements
+        self._attachments = attachments
+        self.closed = bool(state.closed)
+        """True once the queue is being deleted.
+
+        Further messages are ignored; pending requests end with the deletion.
+        """
+        self._pending_close_reason: Reason | None = None
+        self.close_deadline = NEVER
+        self.purges: deque[tuple[int, int, int, int]] = deque()
+        """``(node, request number, end position, messages purged so far)`` for each purge in progress."""
+        self._prepared: dict[tuple[int, int], tuple[int, int]] = {}
+        """The queue's end position and the time (ms) of each ``Prepare``, by node and request number."""
+
+    def on_request(self, node: int, message: Command) -> None:
+        self._limits.mark_used()
+        if self._publishes.uncommitted_count:
+            self._requests.after_publishes.append((node, message))
+        else:
+            self._requests.commands.append((node, message))
+
+    def on_withdraw(self, node: int, message: m.Withdraw) -> None:
+        self._prepared.pop((node, message.request), None)
+        self._requests.drop(
+            lambda n, command: (
+                n == node and isinstance(command, Command) and command.request == message.request
+            )
+        )
+
+    def take_close_deadline(self, now: int) -> int:
+        """Return and reset the time (ms) until which an if-empty delete may wait. ``serve`` may set it again."""
+        deadline, self.close_deadline = min(self.close_deadline, now + CLOSE_GRACE_MS), NEVER
+        return deadline
+
+    def serve(self, now: int, deadline: int) -> None:
+        """Serve the pending requests. An ``if-empty`` delete may wait for outgoing messages until ``deadline``."""
+        commands, self._requests.commands = self._requests.commands, []
+        for node, command in commands:
+            if self.closed:
+                break
+            if isinstance(command, m.Close):
+                self._serve_close(node, command, now, deadline)
+            elif isinstance(command, m.Prepare):
+                self._serve_prepare(node, command, now)
+            else:
+                self._serve_query(node, command, now)
+
+    def _serve_prepare(self, node: int, message: m.Prepare, now: int) -> None:
+        end = min(message.end, self._state.next_position)
+        self._prepared[node, message.request] = end, now
+        self._outbox.messages.append((node, m.Prepared(self._group, message.request, end)))
+
+    def _serve_query(self, node: int, message: m.Query, now: int) -> None:
+        if not message.purge:
+            response = m.QueryResponse(
+                self._group, message.request, self._dispatcher.ready, self._attachments.consumer_count
+            )
+            self._outbox.messages.append((node, response))
+        elif (prepared := self._prepared.pop((node, message.request), None)) is None:
+            self._serve_prepare(node, m.Prepare(self._group, message.request), now)
+        else:
+            self.purges.append((node, message.request, prepared[0], 0))
+            self._limits.forgets_keys = self._limits.is_over_share
+
+    def process_purges(self) -> bool:
+        """Continue the purges in progress. Return whether work remains for another event loop iteration."""
+        while self.purges:
+            node, request, end, count = self.purges.popleft()
+            dispatcher = self._dispatcher
+            dropped: list[Run] = []
+            while (run := dispatcher.drop_next(end)) is not None:
+                if not dropped and not count:
+                    retained = dispatcher.find_ready(end)
+                    purged_count = run[1] - run[0] + max(0, dispatcher.ready - retained.size)
+                    self._limits.unready.add_purged(run[0], purged_count, retained)
+                dropped.append(run)
+                if len(dropped) >= MAX_RUNS_PER_ENTRY or dispatcher.is_out_of_time():
+                    break
+            if dropped:
+                self._settlements.add(SettleOutcome.PURGE, dropped)
+                self._recorder.record(MessageEvent.PURGED, None, dropped)
+                count += count_positions(dropped)
+            if run is not None:
+                self.purges.appendleft((node, request, end, count))
+                return True
+            if node != NO_NODE:
+                self._outbox.after_settlement.append(
+                    (node, m.QueryResponse(self._group, request, count, self._attachments.consumer_count))
+                )
+        return False
+
+    def _serve_close(self, node: int, message: m.Close, now: int, deadline: int) -> None:
+        prepared = self._prepared.get((node, message.request))
+        if prepared is None or now - prepared[1] > PREPARE_TTL_MS:
+            self._serve_prepare(node, m.Prepare(self._group, message.request), now)
+            return
+        ready = self._dispatcher.ready
+        if message.if_empty:
+            # Uncommitted publishes will be confirmed, and parked messages (requeued, or waiting for a retry)
+            # will be ready again.
+            ready += self._publishes.uncommitted_count + len(self._dispatcher.parked)
+            if message.if_empty == EmptyCheck.ALL:
+                ready += len(self._dispatcher.held)
+            if not ready and (ready := self._count_outgoing()) and now < deadline:
+                self.close_deadline = deadline
+                self._requests.commands.append((node, message))
+                return
+        self._prepared.pop((node, message.request), None)
+        response = m.QueryResponse(self._group, message.request, ready, self._attachments.consumer_count)
+        if (message.if_empty and ready) or (message.if_unused and self._attachments.consumer_count):
+            self._outbox.messages.append((node, response))
+            return
+        self.close(Reason.DELETED)
+        self._settlements.acks_due = (
+            1  # Due at once: pending acks and the response must precede the deletion.
+        )
+        self._outbox.after_settlement.append((node, response))
+
+    def _count_outgoing(self) -> int:
+        """Count the messages that RabbitMQ would already have removed, but that a deletion would still lose.
+
+        These are dead letters that their target queues have not committed, and deliveries to no-ack consumers
+        that have not been written to the client's socket.
+        """
+        dispatcher = self._dispatcher
+        count = len(self._state.dying)
+        if self._limits.settings.dead_letter_exchange is not None:
+            count += len(dispatcher.settling)  # includes messages whose DEAD entry is not committed yet
+        return count + sum(len(c.unsettled) for c in dispatcher.attached.values() if c.no_ack)
+
+    def close(self, reason: Reason) -> None:
+        """Close the queue for deletion and stop accepting messages.
+
+        The close is a log entry. No later leader can therefore accept messages that would be lost with the
+        queue, and every later leader completes the deletion.
+        """
+        if not self.closed:
+            self.closed = True
+            self._pending_close_reason = reason
+
+    def take_close_entry(self) -> bytes | None:
+        """Return the entry that closes the queue, if it has yet to be proposed."""
+        reason, self._pending_close_reason = self._pending_close_reason, None
+        return None if reason is None else entries.encode_close(reason)
+
+    def drop_node(self, node: int) -> None:
+        """Drop the purges and ``Prepare`` requests that ``node`` sent before it reconnected."""
+        self.purges = deque(purge for purge in self.purges if purge[0] != node or purge[3])
+        for position, (owner, _, end, count) in enumerate(list(self.purges)):
+            # A purge that has begun must finish, because its bytes are already accounted for.
+            if owner == node:
+                self.purges[position] = (NO_NODE, 0, end, count)
+        self._prepared = {key: value for key, value in self._prepared.items() if key[0] != node}

@@ -1,0 +1,155 @@
+"""The total, ready and unacked bytes of a queue, compared with the bodies that were published."""
+
+from __future__ import annotations
+
+import random
+import tracemalloc
+from dataclasses import replace
+
+import pytest
+
+from brokers.embedded.engine.core.queue.body_sizes import MAX_MEASURED_BYTES, READ_OVERHEAD_BYTES
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK, REJECT, REQUEUE
+from brokers.embedded.engine.node.queues.replicas import TransientLog
+from tests.unit.engine.queue.ready import ready
+from tests.unit.engine.queue_protocol.test_expiry_and_limits import DLX, NODE, Queue
+from tests.unit.engine.queue_protocol.test_quorum_queues import RETRY
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {},
+        {"max_length": 30},
+        {"max_length": 30, **DLX},
+        {"message_ttl": 90, **DLX},
+        {"queue_type": "quorum", "delivery_limit": 1, **RETRY},
+    ],
+)
+def test_sizes_are_exact_after_any_actions(arguments: dict[str, object], seed: int) -> None:
+    rng, queue = random.Random(seed), Queue(**arguments)
+    sizes: list[int] = []
+    queue.consume(credit=20)
+    for step in range(150):
+        action, held = rng.random(), queue.leader.dispatcher.held
+        if action < 0.3:
+            batch = rng.choices((0, 1, 70, 3000), k=rng.choice((1, 5, 90)))
+            sizes += batch
+            queue.publish(*map(bytes, batch))
+        elif action < 0.7 and held:
+            queue.settle(
+                rng.choice((ACK, REJECT, REQUEUE)), *rng.sample(list(held), rng.randint(1, len(held)))
+            )
+        elif action < 0.8:
+            queue.confirm_dead_letters(queue.take_dead_letters())
+        elif action < 0.85:
+            queue.request(m.Query(1, step, True))
+        elif action < 0.92:
+            queue.settings = replace(queue.settings, max_bytes=rng.choice((None, None, 20_000)))
+            queue.leader.limits.configure(queue.settings)
+        else:
+            queue.fail_over()
+            runs = list(held.runs())
+            queue.leader.receive(NODE, m.Attach(1, 1, 5, False, False, False, True, False, 0, 1, runs))
+        queue.run_until_idle()
+        if rng.random() < 0.3:
+            queue.leader.limits.unready.measure()
+            state, dispatcher = queue.state, queue.leader.dispatcher
+            assert state.bytes == sum(
+                sum(sizes[first:end]) for first, end in state.settled.gaps(0, len(sizes))
+            )
+            assert dispatcher.ready_bytes == sum(sizes[position] for position in ready(dispatcher))
+            assert dispatcher.unacked_bytes() == sum(sizes[position] for position in dispatcher.held)
+
+
+def test_large_drop_reads_a_bounded_number_of_entries() -> None:
+    queue = Queue()
+    for _ in range(600):
+        queue.publish(bytes(10))
+    queue.leader.limits.configure(replace(queue.settings, max_length=1))
+    queue.run_until_idle()
+    assert queue.reads <= MAX_MEASURED_BYTES // READ_OVERHEAD_BYTES
+    assert (queue.state.messages, queue.state.bytes) == (1, 10)
+
+
+def fill_queue(sizes: list[int], **arguments: object) -> Queue:
+    """Return a queue with one log entry per message."""
+    queue = Queue(**arguments)
+    for size in sizes:
+        queue.publish(bytes(size))
+    return queue
+
+
+@pytest.mark.parametrize(("older", "newer"), [(1, 1000), (1000, 1)])
+def test_estimate_excludes_the_measured_messages(older: int, newer: int) -> None:
+    queue = fill_queue([older] * 200 + [newer] * 400)
+    queue.leader.limits.configure(replace(queue.settings, max_length=2))
+    queue.run_until_idle()
+    assert queue.state.bytes == 2 * newer
+
+
+def test_overestimate_does_not_keep_rejecting_publishes() -> None:
+    queue = fill_queue([1000] * 500 + [1] * 100)
+    queue.leader.limits.configure(replace(queue.settings, max_length=100))
+    queue.run_until_idle()
+    queue.leader.limits.configure(Queue(max_length_bytes=1000, overflow="reject-publish").settings)
+    queue.publish(bytes(901))
+    queue.publish(bytes(900))
+    assert (queue.ready, queue.leader.dispatcher.ready_bytes) == (101, 1000)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_purge_does_not_depend_on_reading_all_newer_messages(is_readable: bool) -> None:
+    queue = fill_queue([10] * 605)
+    if not is_readable:
+        queue.log.clear()
+    queue.leader.receive(NODE, m.Prepare(1, 1, 5))
+    queue.leader.receive(NODE, m.Query(1, 1, True))
+    queue.run_until_idle()
+    assert queue.reads < 300
+    assert (queue.ready, queue.state.bytes) == (600, 6000)
+
+
+def test_purge_keeps_the_bytes_of_unmeasured_messages() -> None:
+    queue = fill_queue([10] * 605)
+    queue.consume(credit=600)
+    queue.fail_over()
+    queue.leader.receive(NODE, m.Attach(1, 1, 0, False, False, False, True, False, 0, 1, [(0, 600)]))
+    queue.request(m.Query(1, 1, True))
+    queue.run_until_idle()
+    assert (queue.state.messages, queue.state.bytes) == (600, 6000)
+
+
+def test_unreadable_message_can_be_dropped() -> None:
+    queue = Queue(max_length=1)
+    queue.publish(b"lost")
+    queue.log.clear()
+    queue.publish(b"next")
+    assert (queue.state.messages, queue.state.bytes) == (1, 4)
+
+
+def test_memory_of_a_transient_log_matches_its_allocations() -> None:
+    tracemalloc.start()
+    try:
+        log = TransientLog()
+        for index in range(2000):
+            log.append(index, bytes(5000 if index % 2 else 200))
+        log.release(1200)
+        assert log.memory_bytes() == pytest.approx(tracemalloc.get_traced_memory()[0], rel=0.1)
+    finally:
+        tracemalloc.stop()
+
+
+def test_late_ack_at_the_delivery_limit_keeps_the_unacked_bytes() -> None:
+    queue = fill_queue([1000, 1, 1, 1], queue_type="quorum", delivery_limit=0)
+    queue.consume()
+    leader = queue.leader
+    leader.receive(NODE, m.Settle(1, 1, 1, REQUEUE, [(0, 1)]))
+    leader.pump(queue.now)
+    [(payload, _)] = leader.take_proposals(queue.now)
+    leader.receive(NODE, m.Settle(1, 2, 1, ACK, [(0, 1)]))
+    leader.applied(queue.index + 1, queue.state.apply(queue.index + 1, payload))
+    assert leader.dispatcher.unacked_bytes() == 3
