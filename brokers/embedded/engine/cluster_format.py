@@ -6,7 +6,7 @@ newer one. Until then, each node can be downgraded.
 
 from typing import Final
 
-OLDEST_FORMAT: Final = 15
+OLDEST_FORMAT: Final = 16
 """The oldest version that this release supports. It refuses older data directories and peers."""
-NEWEST_FORMAT: Final = 15
+NEWEST_FORMAT: Final = 16
 """The newest version that this release supports, with which it creates clusters."""

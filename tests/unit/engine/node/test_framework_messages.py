@@ -1,4 +1,4 @@
-"""Celery tasks, the error headers of frameworks, and trace proxies."""
+"""Celery tasks, the error headers of frameworks, and trace links."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from brokers.framework.ui.trace_proxies import trace_proxy
 from celery import Celery
 
 from brokers.embedded.engine.control.celery_tasks import parse_task
@@ -17,6 +16,7 @@ from brokers.embedded.engine.control.dead_letter_causes import (
     cause_from_headers,
     last_death,
 )
+from brokers.framework.ui.trace_links import trace_link
 from tests.celery_client import TRACE_ID, TRACEPARENT
 
 ETA = datetime(2031, 5, 6, 7, 8, tzinfo=UTC)
@@ -128,9 +128,9 @@ def test_malformed_error_headers_do_not_break_grouping(value: object) -> None:
             json.dumps(cause_from_headers({**headers, name: value}, "", b""), ensure_ascii=False).encode()
 
 
-def test_a_valid_traceparent_is_proxied() -> None:
-    proxy = trace_proxy({"traceparent": TRACEPARENT}, 'https://t/?q={"id":"{trace_id}"}#{span_id}')
-    assert proxy == (TRACE_ID, f'https://t/?q={{"id":"{TRACE_ID}"}}#00f067aa0ba902b7')
+def test_a_valid_traceparent_is_linked() -> None:
+    link = trace_link({"traceparent": TRACEPARENT}, 'https://t/?q={"id":"{trace_id}"}#{span_id}')
+    assert link == (TRACE_ID, f'https://t/?q={{"id":"{TRACE_ID}"}}#00f067aa0ba902b7')
 
 
 @pytest.mark.parametrize(
@@ -145,5 +145,5 @@ def test_a_valid_traceparent_is_proxied() -> None:
         TRACEPARENT.replace(TRACE_ID, "../" * 10 + "ab"),
     ],
 )
-def test_an_invalid_traceparent_is_not_proxied(value: object) -> None:
-    assert trace_proxy({"traceparent": value}, "https://t/{trace_id}") is None
+def test_an_invalid_traceparent_is_not_linked(value: object) -> None:
+    assert trace_link({"traceparent": value}, "https://t/{trace_id}") is None

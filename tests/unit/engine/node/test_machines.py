@@ -248,7 +248,7 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
     asyncio.run(learn())
 
 
-def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_unlinking(
+def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disconnecting(
     tmp_path: Path,
 ) -> None:
     me, other = (NodeConfig.from_amqp_port(5672, n, f"node{n}", f"10.0.0.{n}", f"key{n}") for n in (1, 2))

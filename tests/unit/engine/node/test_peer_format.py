@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.raft.messages import Message as RaftMessage
 from brokers.embedded.engine.core.raft.records import Entry
 from brokers.embedded.engine.node.cluster import peers
 
-EXPECTED_FORMAT_AND_DIGEST = (15, "2b8f6217032ab369")
+EXPECTED_FORMAT_AND_DIGEST = (16, "2b8f6217032ab369")
 """``NEWEST_FORMAT`` and the digest of ``encode_samples()`` in that format."""
 
 SAMPLES: dict[object, object] = {

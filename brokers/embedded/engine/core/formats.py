@@ -1,0 +1,97 @@
+"""Declares which cluster format introduced a type or a field, and refuses values that a cluster cannot use yet.
+
+Every type that is stored or sent to another process has the class attribute ``SINCE_FORMAT``. A field that a later
+format adds has a default, and is annotated as ``Annotated[int, Since(17)]``. Older nodes understand a value as long
+as each such field has its default.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping
+from functools import cache
+from typing import Any, NamedTuple, get_type_hints
+
+import msgspec
+
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+
+
+class Since(NamedTuple):
+    """Marks a field that ``format`` added to an existing type."""
+
+    format: int
+
+
+class FormatTooOld(Exception):
+    """A value needs a newer format than its readers have."""
+
+
+class DeclaredField(NamedTuple):
+    name: str
+    annotation: Any
+    default: object
+    """``msgspec.NODEFAULT`` if the field is required."""
+    since_format: int
+    """0 if the field is as old as its type."""
+
+
+@cache
+def get_fields(cls: type) -> tuple[DeclaredField, ...]:
+    """Return the fields of a ``Struct``, a dataclass or a ``NamedTuple`` in order. Other types have none."""
+    defaults: dict[str, object]
+    if issubclass(cls, msgspec.Struct):
+        defaults = {
+            field.name: field.default
+            if field.default_factory is msgspec.NODEFAULT
+            else field.default_factory()
+            for field in msgspec.structs.fields(cls)
+        }
+    elif dataclasses.is_dataclass(cls):
+        defaults = {field.name: _get_default(field) for field in dataclasses.fields(cls)}
+    elif issubclass(cls, tuple) and (names := getattr(cls, "_fields", None)):
+        defaults = {name: vars(cls)["_field_defaults"].get(name, msgspec.NODEFAULT) for name in names}
+    else:
+        return ()
+    annotations = get_type_hints(cls, include_extras=True)
+    return tuple(
+        DeclaredField(name, annotations[name], default, _get_since_format(annotations[name]))
+        for name, default in defaults.items()
+    )
+
+
+def _get_default(field: dataclasses.Field[object]) -> object:
+    if field.default_factory is not dataclasses.MISSING:
+        return field.default_factory()
+    return msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
+
+
+def _get_since_format(annotation: object) -> int:
+    markers = getattr(annotation, "__metadata__", ())
+    return next((marker.format for marker in markers if isinstance(marker, Since)), 0)
+
+
+def get_required_format(value: object) -> int:
+    """Return the oldest format that can represent ``value`` and everything in it, or 0 if every format can."""
+    required: int = getattr(type(value), "SINCE_FORMAT", 0)
+    cls: type = type(value)
+    if fields := get_fields(cls):
+        for field in fields:
+            if (item := getattr(value, field.name)) != field.default:
+                required = max(required, field.since_format, get_required_format(item))
+    elif isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray | memoryview):
+        items = value.values() if isinstance(value, Mapping) else value
+        required = max([required, *map(get_required_format, items)])
+    return required
+
+
+def check_format(value: object, cluster_format: int) -> None:
+    """Raise ``FormatTooOld`` if readers with ``cluster_format`` cannot use ``value``.
+
+    The value is inspected only during an upgrade, while the cluster's format is older than this release's.
+    """
+    if cluster_format < NEWEST_FORMAT and (required := get_required_format(value)) > cluster_format:
+        raise FormatTooOld(
+            f"{type(value).__name__} needs cluster format {required}, but the cluster uses format "
+            f"{cluster_format}. Upgrade all nodes, and then try again"
+        )
