@@ -186,8 +186,8 @@ class RotationApi(ManagementApi):
         if credential is not Credential.CONSOLE_PASSWORD:
             # The holder of an old credential could have created one, and would receive the new secret with it.
             self._machines.revoke_invitations()
-        for connection in self._peers.revoked_connections():
-            connection.close()
+        for peer in self._peers.revoked_connections():
+            peer.close()
         await self._control.close_revoked_connections()
         for connection in self._broker.logins.revoked_connections():
             connection.close_soon("the console's password was rotated")

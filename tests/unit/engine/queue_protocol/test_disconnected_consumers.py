@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 from tests.unit.engine.queue.test_delivery import dispatch, publish
 from tests.unit.engine.queue.test_delivery import state as state
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
-from tests.unit.engine.queue_protocol.test_proxy_flapping import FlappingWorld
+from tests.unit.engine.queue_protocol.test_connection_flapping import FlappingWorld
 
 
 def world_after_flap(messages: int = 2) -> tuple[FlappingWorld, FakeConsumer, FakeConsumer]:
