@@ -389,7 +389,7 @@ class Node:
         self.control = ControlServer(
             self.api,
             credentials.secrets,
-            links=credentials.tls,
+            tls=credentials.tls,
             lookup_secret=lambda hello: (
                 sites.lookup_secret(hello) or machines.lookup_invitation_secret(hello)
             ),
