@@ -256,7 +256,7 @@ def generate_prometheus_metrics() -> Iterator[str]:
     yield from _metric_section(
         "Queues",
         (RABBITMQ_PREFIX, QUEUE_FAMILIES),
-        (CONSOLE_PREFIX, {queues.EXTRA_QUEUE_FAMILY: queues.extra_queue_metrics(3)}),
+        (CONSOLE_PREFIX, {queues.EXTRA_QUEUE_FAMILY: queues.extra_queue_metrics(3, lambda queue: False)}),
         (CONSOLE_PREFIX, {queues.REPLICA_FAMILY: queues.REPLICA_LAG_METRICS}),
         (CONSOLE_PREFIX, {histograms.PERCENTILE_FAMILY: histograms.QUEUE_PERCENTILES}),
         (CONSOLE_PREFIX, {histograms.HISTOGRAM_FAMILY: histograms.QUEUE_HISTOGRAMS}),

@@ -21,6 +21,27 @@ groups:
         expr: sum by (cluster) (rabbitmq_queue_messages_ready{job="mqconsole"})
       - record: cluster:rabbitmq_queue_messages_unacked:sum
         expr: sum by (cluster) (rabbitmq_queue_messages_unacked{job="mqconsole"})
+      - record: queue:mqconsole_queue_messages_published:increase5m
+        expr: sum by (cluster, vhost, queue) (increase(mqconsole_queue_messages_published_total[5m]))
+      # The size of a backlog at the time when clients collect it.
+      - record: queue:rabbitmq_queue_messages_ready:collected2m
+        expr: |
+          max by (cluster, vhost, queue) (max_over_time(rabbitmq_detailed_queue_messages_ready[2m]))
+          and on (cluster, vhost, queue) increase(mqconsole_queue_messages_delivered_total[2m]) > 0
+      # Backlogs that the console's diagnosis dismisses: parked dead letters, the first 15 minutes of a batch in an
+      # idle queue, and messages that a periodic job has collected in similar numbers before.
+      - record: queue:mqconsole_queue_backlog:expected
+        expr: |
+          group by (cluster, vhost, queue) (
+            (mqconsole_queue_parked == 1
+              unless on (cluster, vhost, queue) max_over_time(rabbitmq_detailed_queue_consumers[3h]) > 0)
+            or (min_over_time(queue:mqconsole_queue_messages_published:increase5m[15m]) == 0
+              and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]) > 0)
+            or (max by (cluster, vhost, queue) (rabbitmq_detailed_queue_messages_ready)
+                <= 1.2 * max_over_time(queue:rabbitmq_queue_messages_ready:collected2m[3h])
+              and on (cluster, vhost, queue) rabbitmq_detailed_queue_consumers == 0
+              and max by (cluster, vhost, queue) (avg_over_time(rabbitmq_detailed_queue_consumers[3h])) <= 0.2)
+          )
 
   - name: mqconsole-alerts
     rules:
@@ -122,6 +143,7 @@ groups:
           summary: "{{ $value }} queues in {{ $labels.cluster }} would be unavailable after the loss of one machine or zone."
           runbook_url: https://mq.example.org/runbooks/single-point-of-failure/
       # Without the console's diagnosis, this is a backlog that grows or is not acknowledged.
+      # Consumers that hold only one message each may be running long tasks, so they get 15 minutes.
       - alert: MqconsoleQueueBacklog
         expr: |
           max by (cluster, vhost, queue) (mqconsole_queue_backlog) == 1
@@ -129,9 +151,12 @@ groups:
             deriv(rabbitmq_detailed_queue_messages_ready[1m]) > 0.08
             or (deriv(rabbitmq_detailed_queue_messages_unacked[1m])
               > on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]))
-            or (rabbitmq_detailed_queue_messages_unacked > 0
+            or (rabbitmq_detailed_queue_messages_unacked > rabbitmq_detailed_queue_consumers
               and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]) == 0)
+            or (min_over_time(rabbitmq_detailed_queue_messages_unacked[15m]) > 0
+              and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[15m]) == 0)
           )
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 3m
@@ -149,6 +174,7 @@ groups:
             or deriv(rabbitmq_queue_messages_ready{queue!="", queue!~".*(dead|dlq|dlx).*|mqtt-retained|mqtt-sessions-.*"}[2m])
           ) > 0.02
           and on (cluster, vhost, queue) mqconsole_queue_wait_seconds > 120
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) mqconsole_queue_backlog == 0
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
@@ -169,6 +195,7 @@ groups:
           unless on (cluster, vhost, queue) (
             rabbitmq_detailed_queue_consumers > 0 or rabbitmq_queue_consumers{queue!=""} > 0
           )
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) mqconsole_queue_backlog == 0
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
@@ -253,7 +280,7 @@ groups:
           severity: critical
           rule: messages-discarded
         annotations:
-          summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) has discarded or refused {{ $value | humanize }} messages."
+          summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is dropping messages ({{ $value | humanize }} so far)."
           runbook_url: https://mq.example.org/runbooks/messages-discarded/
       - alert: MqconsoleQueueExpired
         expr: mqconsole_expired_queue_messages > 0

@@ -28,10 +28,11 @@ def describe(alert: Alert, *, as_fired: bool = False) -> str:
     rule = alert.rule
     if alert.resolved is None and alert.clear_since is None:
         problem = _with_names(describe_problem(rule, alert.subject, alert.value), alert)
-        report = Report.from_json(alert.diagnosis) if alert.diagnosis else None
+        report = Report.from_json(alert.diagnosis)
+        cause = report.explain(is_about_dead_letters=rule.metric == "dead_letter_rate")[0] if report else ""
         # A rule that tests for missing consumers already states that cause.
         is_stated = (rule.only_metric, rule.only_comparison) == ("consumers", "below")
-        return f"{problem} {report.summary}" if report and report.has_cause and not is_stated else problem
+        return f"{problem} {cause}" if cause and not is_stated else problem
     if alert.resolved is None and not as_fired:
         return _("Recovering: {summary}").format(summary=describe_end(alert))
     # The current value is normal, so only the value at which the alert fired describes the problem.

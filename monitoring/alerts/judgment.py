@@ -12,12 +12,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-import msgspec
-
 from brokers.models import Cluster
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, Values
 from monitoring.diagnosis.causes import Diagnosis
+from monitoring.diagnosis.report import Report
 from monitoring.diagnosis.sources import diagnose_subjects
 from monitoring.models import Alert, Rule
 
@@ -28,6 +27,8 @@ FALLBACK_RULES: Final = ("queue-growing", "queue-without-consumers", "oldest-mes
 """Slower rules, which also fire if the diagnosis is undecided."""
 MAX_SYMPTOM_AGE_S: Final = 600.0
 """Symptoms that are older than this are all diagnosed equally often."""
+_UNREADABLE: Final = Diagnosis("unknown", at=0.0)
+"""Replaces the diagnosis of another release. It leaves the alert firing, and is the first to be renewed."""
 
 
 class _Rotation:
@@ -69,7 +70,7 @@ def judge(
     rules = [rule for rule in rules if rule.needs_diagnosis and rule.pk in findings]
     rows = cluster.alerts.filter(resolved=None, clear_since=None, diagnosis__isnull=False)
     alerts = {
-        (rule_id, subject): (state, msgspec.convert(fields, Diagnosis))
+        (rule_id, subject): (state, report.diagnosis if (report := Report.from_json(fields)) else _UNREADABLE)
         for rule_id, subject, state, fields in rows.values_list("rule_id", "subject", "state", "diagnosis")
     }
     at, metrics = snapshot.at, snapshot.values.get("queue", {})

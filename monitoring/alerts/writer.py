@@ -27,6 +27,7 @@ from monitoring.alerts.rules.states import (
     relapse,
 )
 from monitoring.diagnosis.causes import Diagnosis
+from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Notification, Rule, Silence
 from monitoring.models.alerts import Severity, Suppression
 
@@ -199,7 +200,8 @@ class AlertWriter:
 
     def _notice_new_cause(self, alert: Alert, cause: str) -> None:
         """Treat it as a relapse if the consumers of a queue stop after its alert has reported another cause."""
-        has_changed = alert.diagnosis is not None and alert.diagnosis["cause"] != cause
+        report = Report.from_json(alert.diagnosis)
+        has_changed = report is not None and report.diagnosis.cause != cause
         if (
             has_changed
             and alert.notified

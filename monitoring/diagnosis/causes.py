@@ -78,6 +78,7 @@ class History:
     is_dead_letter_target: bool = False
     is_retried: bool = False
     """Its dead letters go to a delay queue."""
+    dead_letter_queues: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +94,8 @@ class Diagnosis:
     """True if a lasting cause of this kind requires action. The built-in queue rules use this result."""
     is_retried: bool = False
     discard_reason: DiscardReason | None = None
+    dead_letter_reason: DiscardReason | None = None
+    dead_letter_queues: tuple[str, ...] = ()
     ready: int | None = None
     consumers: int | None = None
     publish_rate: float | None = None
@@ -134,6 +137,9 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         is_fault=_judge(cause, queue, active, history),
         is_retried=history.is_retried,
         discard_reason=next(iter(queue.losses or queue.discarded), None),
+        # The expiry in a delay queue is intended, however frequent it is.
+        dead_letter_reason="maxlen" if queue.is_delay_queue and queue.drop_rate else queue.dead_letter_reason,
+        dead_letter_queues=history.dead_letter_queues,
         ready=queue.ready,
         consumers=queue.consumers,
         publish_rate=inflow,

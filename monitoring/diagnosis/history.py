@@ -13,6 +13,7 @@ from monitoring.diagnosis.causes import History
 Samples = Sequence[Mapping[str, float]]
 """The means of metrics over equal intervals, oldest first."""
 
+HISTORY_STEP_S: Final = 10
 BASELINE_POINTS: Final = 30
 """The number of points without a backlog from which the earlier publish rate is taken."""
 MAX_BATCH_POINTS: Final = 90
@@ -35,7 +36,7 @@ def summarize(
         growth=(queue.messages or 0) - recent[0]["depth"] if recent else 0.0,
         deliver_rate=fmean(sample["deliver_rate"] for sample in recent) if recent else 0.0,
         earlier_publish_rate=earlier_rate,
-        usual_processing_s=median_low(processing_times_s or [0.0]),
+        usual_processing_s=median_low(processing_times_s or _list_ack_gaps_s(hour) or [0.0]),
         had_consumers=any(sample["consumers"] for sample in hours),
         # The delivery rate is still above zero in the interval after the last consumer has left.
         is_polled=any(b["deliver_rate"] and not a["consumers"] + b["consumers"] for a, b in pairwise(recent)),
@@ -48,6 +49,17 @@ def summarize(
 
 def _count(samples: Samples, metric: str) -> int:
     return sum(sample[metric] > 0 for sample in samples)
+
+
+def _list_ack_gaps_s(hour: Samples) -> list[float]:
+    """Return how long messages were held before each acknowledgment. RabbitMQ reports no processing time."""
+    gaps_s, held_s = [], 0.0
+    for sample in hour:
+        if sample["ack_rate"]:
+            gaps_s.append(held_s)
+        held_s = held_s + HISTORY_STEP_S if sample["unacked"] and not sample["ack_rate"] else 0.0
+    # One acknowledgment can appear in the rates of two points, so the second must not count as a quick one.
+    return [gap_s for before_s, gap_s in pairwise((0.0, *gaps_s)) if gap_s or not before_s]
 
 
 def _find_earlier_rate(hour: Samples) -> float | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final, Self
@@ -16,6 +17,8 @@ from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
 from brokers.utils.formatting import duration, number, rate, rate_limit
 from monitoring.diagnosis.causes import Cause, Diagnosis
+
+logger = logging.getLogger(__name__)
 
 _CONSUMERS: Final = (_("View consumers"), "queue-consumers")
 _RESUME: Final = (_("Resume…"), "queue-resume")
@@ -114,6 +117,20 @@ _DISCARD_TEXTS: Final[Mapping[DiscardReason | None, tuple[str, str]]] = {
     ),
 }  # fmt: skip
 """The summary and advice that precede those of the cause."""
+_DEAD_LETTER_TEXTS: Final[Mapping[DiscardReason | None, tuple[str, str]]] = {
+    "rejected": (
+        _("Consumers reject them."),
+        _("Find the error in the consumers' logs. Fix it, or roll back the latest release."),
+    ),
+    "expired": (
+        _("They expire before a consumer receives them."), _("Start or add consumers, or raise Message TTL."),
+    ),
+    "maxlen": (_("The queue is full."), _("Start or add consumers, or raise Max length.")),
+    "delivery_limit": (
+        _("They exceed the delivery limit."),
+        _("Find out from the consumers' logs why they requeue these messages or crash on them."),
+    ),
+}  # fmt: skip
 
 
 def _join(*texts: str) -> str:
@@ -151,9 +168,16 @@ class Report:
     diagnosis: Diagnosis
 
     @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> Self:
-        """Build the report from ``Alert.diagnosis`` or the result of ``as_json``."""
-        return cls(msgspec.convert(fields, Diagnosis))
+    def from_json(cls, fields: object) -> Self | None:
+        """Build the report from ``Alert.diagnosis`` or the result of ``as_json``.
+
+        Return None if there is no diagnosis, or if another release has stored one that this one cannot read.
+        """
+        try:
+            return None if fields is None else cls(msgspec.convert(fields, Diagnosis))
+        except msgspec.ValidationError as error:
+            logger.debug("Ignoring a stored diagnosis: %s", error)
+            return None
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields of the diagnosis, with ``summary`` and ``advice`` in English."""
@@ -192,6 +216,17 @@ class Report:
         reason = self.diagnosis.discard_reason
         caveat = _ARGUMENT_OVERRIDES_POLICY if reason in _LIMIT_REASONS else ""
         return _join(_DISCARD_TEXTS[reason][1], caveat, _TEXTS[self.diagnosis.cause][1])
+
+    def explain(self, *, is_about_dead_letters: bool) -> tuple[str, str]:
+        """Return the cause and the advice for an alert. They are empty if the diagnosis has found no cause."""
+        summary, advice = (self.summary, self.advice) if self.has_cause else ("", "")
+        if not is_about_dead_letters:
+            return summary, advice
+        reason = None if self.diagnosis.cause == "retry_loop" else self.diagnosis.dead_letter_reason
+        cause, action = map(_join, _DEAD_LETTER_TEXTS.get(reason, ("", "")))
+        names = ", ".join(self.diagnosis.dead_letter_queues)
+        target = names and gettext("The dead letters are in queue {names}.").format(names=names)
+        return " ".join(filter(None, (cause, summary, target))), f"{action} {advice}".strip()
 
     @property
     def evidence(self) -> list[tuple[str, str]]:

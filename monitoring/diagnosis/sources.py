@@ -15,8 +15,9 @@ from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.adapters.types import Queue, QueueKey
 from brokers.framework.live.query_cache import query_cache
 from brokers.models import Cluster
+from brokers.utils.naming import escape_for_storage
 from monitoring.diagnosis.causes import RECENT_S, Diagnosis, History, diagnose
-from monitoring.diagnosis.history import Samples, summarize
+from monitoring.diagnosis.history import HISTORY_STEP_S, Samples, summarize
 from monitoring.timeseries import store
 from monitoring.timeseries.live import queue_values
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
@@ -24,9 +25,9 @@ from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
 logger = logging.getLogger(__name__)
 
 HISTORY_S: Final = 3600
-HISTORY_STEP_S: Final = 10
 SCHEDULE_HISTORY_S: Final = 3 * 3600
 """The history of a queue without consumers, in which an hourly job is visible."""
+MAX_DEAD_LETTER_QUEUES: Final = 5
 TIMEOUT_S: Final = 2.0
 """The max time by which diagnoses delay the alerts of a cluster."""
 
@@ -52,9 +53,10 @@ def diagnose_queue(
 def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) -> dict[str, Diagnosis]:
     """Diagnose queues concurrently, by subject name. The cause is unknown if a query fails or times out."""
 
-    def fetch(subject: str) -> tuple[Queue, Sequence[Consumer] | None, bool]:
+    def fetch(subject: str) -> tuple[Queue, Sequence[Consumer] | None, list[str], bool]:
         queue = cluster.adapter().queue(*queue_of_subject(subject))
-        return queue, list_consumers(cluster, queue), _is_retried(cluster, queue)
+        targets = _find_dead_letter_targets(cluster, queue)
+        return queue, list_consumers(cluster, queue), targets, _is_retried(cluster, queue, targets)
 
     pool = ThreadPoolExecutor(max(1, len(subjects)), thread_name_prefix="diagnosis")
     futures = {subject: pool.submit(fetch, subject) for subject in subjects}
@@ -65,8 +67,10 @@ def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) ->
     read_histories = cache(lambda: _read_histories(cluster, queues, at))
     for subject, future in futures.items():
         try:
-            queue, consumers, is_retried = future.result(0)
-            history = replace(read_histories().get(queue.key, History()), is_retried=is_retried)
+            queue, consumers, targets, is_retried = future.result(0)
+            names = tuple(map(escape_for_storage, targets[:MAX_DEAD_LETTER_QUEUES]))
+            history = read_histories().get(queue.key, History())
+            history = replace(history, is_retried=is_retried, dead_letter_queues=names)
             diagnoses[subject] = diagnose(queue, consumers, history, at)
         except (ClusterError, TimeoutError) as error:
             logger.info("Cannot diagnose queue %r: %r", subject, error)
@@ -76,7 +80,7 @@ def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) ->
     return diagnoses
 
 
-def _dead_letter_queues(cluster: Cluster, *, should_wait: bool = False) -> Sequence[DeadLetterQueue]:
+def list_dead_letter_queues(cluster: Cluster, *, should_wait: bool = False) -> Sequence[DeadLetterQueue]:
     """Return the cached targets of dead letters, or none while they are unknown."""
     key, adapter = (cluster.pk, "diagnosis-dead-letter-queues"), cluster.adapter()
 
@@ -87,15 +91,23 @@ def _dead_letter_queues(cluster: Cluster, *, should_wait: bool = False) -> Seque
     return (result and result.value) or ()
 
 
-def _is_retried(cluster: Cluster, queue: Queue) -> bool:
+def _find_dead_letter_targets(cluster: Cluster, queue: Queue) -> list[str]:
+    """Return the names of the queues that receive the dead letters of ``queue``, if it has had any."""
+    if not (queue.dead_letter_rate or queue.dead_letter_reason):
+        return []
+    # The route may be newer than the cache, which is worth a wait only while messages fail.
+    for should_wait in (False, True) if "failure_share" in queue_values(queue, 0) else (False,):
+        rows = list_dead_letter_queues(cluster, should_wait=should_wait)
+        if names := [row.name for row in rows if row.vhost == queue.vhost and queue.name in row.sources]:
+            return names
+    return []
+
+
+def _is_retried(cluster: Cluster, queue: Queue, targets: Sequence[str]) -> bool:
     """Return whether the messages that consumers reject go to a delay queue."""
     if not queue.dead_letter_rate or queue.expire_rate or queue.drop_rate:
         return False
-    for should_wait in (False, True):  # The route may be newer than the cache.
-        rows = _dead_letter_queues(cluster, should_wait=should_wait)
-        if keys := [row.key for row in rows if row.vhost == queue.vhost and queue.name in row.sources]:
-            return any(cluster.adapter().queue(*key).is_delay_queue for key in keys)
-    return False
+    return any(cluster.adapter().queue(queue.vhost, name).is_delay_queue for name in targets)
 
 
 def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dict[QueueKey, History]:
@@ -117,10 +129,11 @@ def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dic
     rates = ("deliver_rate", "ack_rate", "redeliver_rate", "dead_letter_rate")
     recent = read(queues, RECENT_S, HISTORY_STEP_S, "depth", "consumers", *rates)
     consumed = [queue for queue in queues if queue.consumers and queue.messages]
-    hour = read(consumed, HISTORY_S, HISTORY_STEP_S, "publish_rate", "ready", "processing_time_p99")
+    metrics = ("publish_rate", "ready", "processing_time_p99", "unacked", "ack_rate")
+    hour = read(consumed, HISTORY_S, HISTORY_STEP_S, *metrics)
     unconsumed = [queue for queue in queues if queue.consumers == 0 and queue.messages]
     hours = read(unconsumed, SCHEDULE_HISTORY_S, 60, "ready", "consumers", "deliver_rate")
-    targets = {row.key for row in _dead_letter_queues(cluster)} if unconsumed else ()
+    targets = {row.key for row in list_dead_letter_queues(cluster)} if unconsumed else ()
     return {
         queue.key: summarize(
             queue,

@@ -111,7 +111,13 @@ def _subject(payloads: Sequence[Payload]) -> str:
 def to_subject_line(text: str) -> str:
     """Return ``text`` as one printable line. Queue names can contain characters that headers cannot."""
     line = " ".join("".join(c if c.isprintable() else " " for c in text).split())
-    return line if len(line) <= MAX_SUBJECT_LENGTH else line[: MAX_SUBJECT_LENGTH - 1] + "…"
+    if len(line) <= MAX_SUBJECT_LENGTH:
+        return line
+    # End after a sentence or else a word, unless that loses too much, as with a long name.
+    for separator, ending in ((". ", "."), (" ", "…")):
+        if (end := line.rfind(separator, MAX_SUBJECT_LENGTH // 3, MAX_SUBJECT_LENGTH)) > 0:
+            return line[:end] + ending
+    return line[: MAX_SUBJECT_LENGTH - 1] + "…"
 
 
 def _text(item: Payload) -> str:
@@ -157,8 +163,8 @@ def _entry(item: Payload) -> dict[str, Any]:
     if related := alert.get("related"):
         notes.append(_("Related alerts: %s.") % describe_related(related))
     if item["event"] != payload.RESOLVED:
-        report = Report.from_json(alert["diagnosis"]) if alert.get("diagnosis") else None
-        cause, action = payload.advise(alert["rule"]["slug"], report)
+        report = Report.from_json(alert.get("diagnosis"))
+        cause, action = payload.advise(alert["rule"]["slug"], alert["cluster"]["slug"], subject, report)
         advice = [(_("Probable cause"), cause or alert.get("cause")), (_("What to do"), action)]
         fields += report.evidence if report else ()
         fields += [(_(label), url) for label, url in map(itemgetter("text", "url"), alert.get("links", ()))]

@@ -5,7 +5,10 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections import defaultdict
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -15,6 +18,7 @@ from django.utils.translation import override
 
 from brokers.adapters.types import CONSOLE_VHOST
 from brokers.framework.live.locale import without_prefix
+from brokers.utils.naming import escape_for_storage
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.rules.affected import names_of
 from monitoring.alerts.views import runbooks
@@ -22,6 +26,7 @@ from monitoring.alerts.views.remedies import remedies_for
 from monitoring.alerts.views.rule_descriptions import format_rule_value, rule_name
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, AlertChange, Rule
+from monitoring.timeseries.subject import queue_of_subject
 
 VERSION: Final = 1
 FIRING: Final = "firing"
@@ -29,6 +34,10 @@ ESCALATED: Final = "escalated"
 RESOLVED: Final = "resolved"
 TEST: Final = "test"
 MAX_RELATED: Final = 10
+RULES_WITH_RECOVERY: Final = ("messages-discarded", "dead-letters-arriving")
+"""A diagnosis replaces only the first step of these runbooks, because the others recover the messages."""
+_FIRST_STEP: Final = re.compile(r"\A1\. .*?(?=\n2\. )", re.DOTALL)
+_PLACEHOLDER: Final = re.compile(r"\b(?:CLUSTER|NODE|VHOST|DEAD-LETTER-QUEUE|QUEUE)\b")
 
 
 def absolute_url(path: str) -> str:
@@ -80,7 +89,7 @@ def for_change(
             "fired_value_text": None
             if alert.fired_value is None
             else format_rule_value(alert.rule, alert.fired_value),
-            "diagnosis": Report.from_json(alert.diagnosis).as_json() if alert.diagnosis else None,
+            "diagnosis": report.as_json() if (report := Report.from_json(alert.diagnosis)) else None,
             "problem": describe(alert, as_fired=True),
             "related": list_related(alert),
             **_guidance(alert),
@@ -116,8 +125,8 @@ def _guidance(alert: Alert) -> dict[str, Any]:
     """Return the probable cause and what to do, and links to the pages for it."""
     if alert.resolved:
         return {"cause": "", "action": "", "links": []}
-    diagnosis = Report.from_json(alert.diagnosis) if alert.diagnosis else None
-    cause, action = advise(alert.rule.slug, diagnosis)
+    subject = {"kind": alert.subject_kind, "name": alert.subject}
+    cause, action = advise(alert.rule.slug, alert.cluster.slug, subject, Report.from_json(alert.diagnosis))
     links = [
         {"text": str(link.text), "url": absolute_url(link.href)}
         for link in remedies_for(alert, alert.cluster.slug)
@@ -125,17 +134,27 @@ def _guidance(alert: Alert) -> dict[str, Any]:
     return {"cause": cause or alert.rule.description, "action": action, "links": links}
 
 
-def advise(slug: str, diagnosis: Report | None) -> tuple[str, str]:
-    """Return the probable cause and the action in the active language, from the diagnosis or the runbook."""
+def advise(slug: str, cluster: str, subject: Mapping[str, str], report: Report | None) -> tuple[str, str]:
+    """Return the probable cause and the action in the active language, from the diagnosis or the runbook.
+
+    ``slug`` identifies the rule, and ``subject`` has the ``kind`` and ``name`` of the alert's subject.
+    """
     runbook = runbooks.find(slug)
-    causes, mitigation = (runbook.causes, runbook.mitigation) if runbook else ("", "")
-    if diagnosis is None or not diagnosis.has_cause:
-        return causes, mitigation
-    # A diagnosis explains the backlog, but not how to stop the loss that follows from it.
-    return (
-        diagnosis.summary,
-        f"{diagnosis.advice}\n{mitigation if slug == 'messages-discarded' else ''}".strip(),
+    causes, action = (runbook.causes, runbook.mitigation) if runbook else ("", "")
+    cause, advice = (
+        report.explain(is_about_dead_letters=slug == "dead-letters-arriving") if report else ("", "")
     )
+    if report and advice:
+        has_recovery = slug in RULES_WITH_RECOVERY and report.diagnosis.cause != "retry_loop"
+        action = _FIRST_STEP.sub(lambda _: f"1. {advice}", action) if has_recovery else advice
+    names = {"CLUSTER": cluster}
+    if subject["kind"] == "node":
+        names["NODE"] = subject["name"]
+    elif subject["kind"] == "queue":
+        names["VHOST"], names["QUEUE"] = map(escape_for_storage, queue_of_subject(subject["name"]))
+    if report and report.diagnosis.dead_letter_queues:
+        names["DEAD-LETTER-QUEUE"] = report.diagnosis.dead_letter_queues[0]
+    return cause or causes, _PLACEHOLDER.sub(lambda match: shlex.quote(names.get(match[0], match[0])), action)
 
 
 def _format_time(at: datetime | None) -> str | None:

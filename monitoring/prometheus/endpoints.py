@@ -26,6 +26,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
 from brokers.patterns.wildcards import matcher
+from monitoring.diagnosis.sources import list_dead_letter_queues
 from monitoring.prometheus import console
 from monitoring.prometheus.clusters import AVAILABILITY_METRICS, CLUSTER_METRICS
 from monitoring.prometheus.queues import (
@@ -91,7 +92,10 @@ class ClusterExporter(Exporter):
     def _add_objects(self, families: Set[str], prefix: str) -> None:
         super()._add_objects(families, prefix)
         if EXTRA_QUEUE_FAMILY in families:
-            self._exposition.add(CONSOLE_PREFIX, extra_queue_metrics(len(self._all_nodes)), self._queues())
+            metrics = extra_queue_metrics(
+                len(self._all_nodes), lambda queue: queue.key in self._dead_letter_keys
+            )
+            self._exposition.add(CONSOLE_PREFIX, metrics, self._queues())
         if REPLICA_FAMILY in families:
             followers = [
                 (replica, {**labels, "node": replica.node})
@@ -131,6 +135,10 @@ class ClusterExporter(Exporter):
             (queue, self._labels(node=queue.leader or NO_NODE, vhost=queue.vhost, queue=queue.name))
             for queue in selected
         ]
+
+    @cached_property
+    def _dead_letter_keys(self) -> set[tuple[str, str]]:
+        return {row.key for row in list_dead_letter_queues(self._cluster)}
 
     def _connections(self) -> Labeled[Connection]:
         rows = self._read(

@@ -116,14 +116,21 @@ def missing_replicas(queue: Queue, node_count: int) -> int | None:
     return max(0, target - queue.online_replica_count)
 
 
-def extra_queue_metrics(node_count: int) -> tuple[QueueMetric, ...]:
+def extra_queue_metrics(
+    node_count: int, is_dead_letter_target: Callable[[Queue], bool]
+) -> tuple[QueueMetric, ...]:
     """Return the metrics of ``EXTRA_QUEUE_FAMILY`` for a cluster of ``node_count`` nodes."""
+    parked = QueueMetric(
+        "queue_parked",
+        "1 if the queue retains dead letters that no client consumes",
+        lambda queue: bool(queue.messages) and not queue.was_consumed and is_dead_letter_target(queue),
+    )
     missing = QueueMetric(
         "queue_replicas_missing",
         "Running replicas missing from the target count",
         lambda queue: missing_replicas(queue, node_count),
     )
-    return (*EXTRA_METRICS, missing)
+    return (*EXTRA_METRICS, missing, parked)
 
 
 REPLICA_LAG_METRICS: Final = (

@@ -274,7 +274,7 @@ def _alert_summary(alert: Alert) -> AlertSummary:
         subject_type=alert.subject_kind,
         cause=alert.cause_id,
         started=alert.since,
-        diagnosis=Report.from_json(alert.diagnosis).as_json() if alert.diagnosis else None,
+        diagnosis=report.as_json() if (report := Report.from_json(alert.diagnosis)) else None,
         acknowledged_by=alert.acknowledged_by.get_username() if alert.acknowledged_by else None,
     )
 

@@ -269,6 +269,9 @@ class QueueDetail(ResponseSchema):
     confirm_latency: PercentilesDetail | None = Field(description="Seconds from publish to confirm.")
     message_size: PercentilesDetail | None = Field(description="Body size in bytes.")
     counts: dict[str, int] = Field(description="Message counters since the current leader was elected.")
+    dead_letter_reason: DiscardReason | None = Field(
+        description="The main reason for the latest dead letters."
+    )
     discarded: dict[str, int] = Field(
         description="Messages lost by reason, until a minute after the last loss."
     )
@@ -305,6 +308,12 @@ class DiagnosisDetail(ResponseSchema):
     is_fault: bool | None = Field(description="Whether the queue needs an operator if this lasts.")
     is_retried: bool = Field(description="In an alert: the queue's dead letters go to a delay queue.")
     discard_reason: DiscardReason | None
+    dead_letter_reason: DiscardReason | None = Field(
+        description="The main reason for the latest dead letters."
+    )
+    dead_letter_queues: list[str] = Field(
+        description="In an alert: the queues that receive the dead letters."
+    )
     ready: int | None
     consumers: int | None
     publish_rate: float | None

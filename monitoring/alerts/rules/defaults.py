@@ -155,7 +155,7 @@ _BUILTIN_RULES: Final = (
         severity="critical", name=_("Messages discarded"),
         description=_("A queue drops messages without dead-lettering them, or rejects publishes because it is "
             "full."),
-        message=_("{subject} has discarded or refused messages: {value}."),
+        message=_("Queue {subject} is dropping messages ({value} so far)."),
     ),
     _builtin(
         "queue-expired", "cluster", "expired_queue_messages", threshold=0, keep_firing=5 * MINUTE,
@@ -188,7 +188,8 @@ _BUILTIN_RULES: Final = (
         clear_threshold=0.1, duration=5, keep_firing=30, severity="critical", name=_("Disk space low"),
         description=_("A node is at or near its free disk space limit. At the limit, all publishers are "
             "blocked; no messages are lost."),
-        message=_("Only {value} of the free disk space on {subject} is above the disk limit."),
+        message=_("{subject} is at or near its free disk space limit ({value} margin). Publishers are blocked at "
+            "the limit."),
     ),
     _builtin(
         "disk-full-forecast", "node", "disk_free", kind="forecast", comparison="below",

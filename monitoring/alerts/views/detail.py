@@ -94,9 +94,10 @@ class AlertPage(AlertsTab):
         }
 
     def _diagnosis_context(self, alert: Alert) -> dict[str, Any]:
-        if not alert.diagnosis or alert.diagnosis["cause"] == "none":
+        report = Report.from_json(alert.diagnosis)
+        if report is None or report.diagnosis.cause == "none":
             return {}
-        report, is_current = Report.from_json(alert.diagnosis), not (alert.resolved or alert.clear_since)
+        is_current = not (alert.resolved or alert.clear_since)
         return {
             "report": report,
             "actions": report.actions(self.cluster, queue_of_subject(alert.subject)) if is_current else (),

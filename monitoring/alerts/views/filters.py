@@ -13,6 +13,7 @@ from django.http import QueryDict
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
 from brokers.models import Cluster
 from brokers.utils.text_search import search_filter
+from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Rule
 from monitoring.models.alerts import Severity, SubjectKind
 from monitoring.timeseries.subject import queue_of_subject
@@ -113,8 +114,8 @@ def _urgency_sort_key(alert: Alert) -> tuple[int, int, float]:
     handled_rank = (
         (alert.state == Alert.State.ACKNOWLEDGED) + 2 * alert.silenced + 4 * bool(alert.clear_since)
     )
-    diagnosis = alert.diagnosis or {}
-    limit_time = diagnosis.get("at", 0.0) + (diagnosis.get("estimated_full_s") or math.inf)
+    report = Report.from_json(alert.diagnosis)
+    limit_time = report.diagnosis.at + (report.diagnosis.estimated_full_s or math.inf) if report else math.inf
     if alert.rule.kind == Rule.Kind.FORECAST and alert.value is not None:
         limit_time = alert.changed.timestamp() + alert.value
     return handled_rank, -Severity.values.index(alert.severity), limit_time

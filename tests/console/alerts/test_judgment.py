@@ -8,9 +8,10 @@ import pytest
 
 from brokers.models import Cluster
 from monitoring.alerts import judgment
+from monitoring.alerts.descriptions import describe
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot
 from monitoring.diagnosis.causes import Diagnosis
-from monitoring.models import Notification, Rule
+from monitoring.models import Alert, Notification, Rule
 from tests.console.alerts.test_evaluation import Clock, channel, clock, queued_notifications
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
@@ -46,6 +47,18 @@ def test_further_data_loss_notifies_once(clock: Clock, fake: FakeCluster) -> Non
         clock.evaluate(200)
         Notification.objects.update(state=Notification.State.DELIVERED)
         assert queued_notifications() == [("data-loss", "node1", "firing")] * count
+
+
+@pytest.mark.usefixtures("channel")
+@pytest.mark.parametrize("stored", [{"cause": "from_another_release", "at": "noon"}, ["a list"]])
+def test_an_unreadable_diagnosis_is_renewed(clock: Clock, fake: FakeCluster, stored: object) -> None:
+    fake.put(queue("work", messages=3, ready=0, unacked=0, consumers=0, holds_unroutable=True))
+    clock.evaluate()
+    clock.evaluate(200)
+    Alert.objects.update(diagnosis=stored)
+    assert describe(Alert.objects.get()) == "Messages in work are not being processed in time."
+    clock.evaluate(1)
+    assert "Dead letters reach no queue" in describe(Alert.objects.get(state=Alert.State.FIRING))
 
 
 @pytest.mark.usefixtures("channel")

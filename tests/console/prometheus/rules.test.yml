@@ -44,6 +44,29 @@ tests:
               summary: "Queue left (vhost /, cluster c) has 5 messages and no consumers."
               runbook_url: https://mq.example.org/runbooks/queue-without-consumers/
 
+  - name: consumers that hold one message each get 15 minutes
+    interval: 15s
+    input_series:
+      - series: 'mqconsole_queue_backlog{cluster="c", node="n1", vhost="/", queue="hung"}'
+        values: 1x90
+      - series: 'rabbitmq_detailed_queue_messages_unacked{cluster="c", node="n1", vhost="/", queue="hung"}'
+        values: 0 2x89
+      - series: 'rabbitmq_detailed_queue_consumers{cluster="c", node="n1", vhost="/", queue="hung"}'
+        values: 2x90
+      - series: 'mqconsole_queue_messages_acked_total{cluster="c", node="n1", vhost="/", queue="hung"}'
+        values: 7x90
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: MqconsoleQueueBacklog
+        exp_alerts: []
+      - eval_time: 19m
+        alertname: MqconsoleQueueBacklog
+        exp_alerts:
+          - exp_labels: {cluster: c, vhost: /, queue: hung, severity: warning, rule: queue-backlog}
+            exp_annotations:
+              summary: "Messages in queue hung (vhost /, cluster c) are not being processed in time."
+              runbook_url: https://mq.example.org/runbooks/queue-backlog/
+
   - name: a paused queue raises no backlog alert, but reports the pause after an hour
     interval: 1m
     input_series:

@@ -88,6 +88,52 @@ def test_a_subject_is_one_line_and_not_too_long() -> None:
     assert len(line) == message.MAX_SUBJECT_LENGTH
 
 
+@pytest.mark.parametrize(("part", "ending"), [("The queue is full. ", "full."), ("consumers ", "consumers…")])
+def test_a_long_subject_ends_after_a_sentence_or_a_word(part: str, ending: str) -> None:
+    line = message.to_subject_line("Critical: " + 30 * part)
+    assert line.endswith(ending)
+    assert len(line) <= message.MAX_SUBJECT_LENGTH
+
+
+def compose_for_queue(rule: str, **diagnosis: object) -> str:
+    item = make_payload()
+    item["alert"]["rule"]["slug"] = rule
+    item["alert"] |= {"subject": {"kind": "queue", "name": "shop: work"}, "diagnosis": {"at": 0, **diagnosis}}
+    return message.compose(KEY, [item], "en").text
+
+
+def test_commands_name_the_node_of_the_alert() -> None:
+    item = make_payload()
+    item["alert"]["subject"]["name"] = "node7"
+    assert "$MQ_HOME/cluster/node7/node.pid" in message.compose(KEY, [item], "en").text
+
+
+@pytest.mark.parametrize(
+    ("reason", "cause"),
+    [
+        ("rejected", "reject"),
+        ("expired", "expire"),
+        ("maxlen", "is full"),
+        ("delivery_limit", "delivery limit"),
+    ],
+)
+def test_dead_letters_name_their_reason_and_queue(reason: str, cause: str) -> None:
+    text = compose_for_queue(
+        "dead-letters-arriving", cause="none", dead_letter_reason=reason, dead_letter_queues=["failed; ls"]
+    )
+    assert cause in text.partition("Probable cause:\n")[2].splitlines()[0]
+    assert "mqconsole redrive 'failed; ls' --cluster local --vhost shop --list" in text
+
+
+def test_the_action_for_discarded_messages_has_each_step_once() -> None:
+    text = compose_for_queue("messages-discarded", cause="discarding", discard_reason="rejected")
+    assert "1. Set a dead letter exchange with a policy to retain them.\n2. Replay" in text
+
+
+def test_a_diagnosis_of_another_release_is_replaced_by_the_runbook() -> None:
+    assert "`no_route`" in compose_for_queue("messages-discarded", cause="from_another_release")
+
+
 def test_signature_matches_documented_scheme() -> None:
     body = webhook.encode_body(message.compose(KEY, [make_payload()], "en"))
     expected = hmac.new(b"secret", b"1700000000." + body, hashlib.sha256).hexdigest()

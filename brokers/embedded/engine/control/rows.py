@@ -422,6 +422,8 @@ class Queue:
     The keys are ``published``, ``delivered``, ``acked``, ``redelivered``, ``expired``, ``dead_lettered`` and
     ``dropped``.
     """
+    dead_letter_reason: DiscardReason | None = None
+    """The most frequent ``x-death`` reason at the last time that ``dead_letter_rate`` was above zero."""
     discarded: Mapping[DiscardReason, int] = field(default_factory=dict)
     """The messages lost for each reason. A reason is removed after a minute without such a loss."""
     consumer_utilisation: float | None = None

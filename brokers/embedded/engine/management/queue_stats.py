@@ -33,6 +33,7 @@ from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.embedded.engine.core.metadata.policies import merge_policies
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.arguments import STREAM
+from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue.retention import downsample
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
@@ -118,6 +119,13 @@ MAX_MEASURING_S = 0.01
 UTILIZATION_WEIGHT = 0.2
 """Weight of the newest sample in the moving average of consumer utilization."""
 COUNTER_NAMES = ("published", "delivered", "acked", "redelivered", "expired", "dead_lettered", "dropped")
+DEAD_LETTER_REASONS: Final = {
+    "rejected": SettleOutcome.REJECT,
+    "expired": SettleOutcome.EXPIRE,
+    "maxlen": SettleOutcome.DROP,
+    "delivery_limit": SettleOutcome.LIMIT,
+}
+"""The counters that follow those of ``COUNTER_NAMES``. Only the name of the fastest one is reported."""
 EMPTY_ROW: Final = queue_row(asdict(Queue("", "")))
 """The row of a queue for which no statistics are known."""
 
@@ -131,6 +139,7 @@ class _QueueStats:
     __slots__ = (
         *(
             "at",
+            "dead_letter_reason",
             "histograms",
             "log_growth",
             "losses",
@@ -153,11 +162,16 @@ class _QueueStats:
         self.counted: QueueCounts = {}
         """The queue's counters as they were last added to the node's totals."""
         is_first_leader = replica.failover is None
-        counts = (0,) * len(COUNTER_NAMES) if is_first_leader else _counts(replica, leader)
+        counts = (
+            (0,) * (len(COUNTER_NAMES) + len(DEAD_LETTER_REASONS))
+            if is_first_leader
+            else _counts(replica, leader)
+        )
         self.rates = Rates(counts, was_idle=is_first_leader)
         self.histograms = QueueHistograms()
         self.log_growth = LogGrowth()
         self.losses = RecentLosses()
+        self.dead_letter_reason: Any = None
         self.utilisation: float | None = None
         self.oldest: tuple[int, float, int | None] | None = None
         """The position, the publish time and the ``timestamp`` property of the oldest message."""
@@ -355,7 +369,12 @@ class QueueRows(Component):
         if times_in_queue := leader.deliveries.times_in_queue:
             self.add_measurements([(replica.group, "time_in_queue", times_in_queue.items())])
             times_in_queue.clear()
-        publish_rate, deliver_rate, ack_rate, redeliver_rate, expire_rate, dead_letter_rate, drop_rate = rates
+        publish_rate, deliver_rate, ack_rate, redeliver_rate, expire_rate, dead_letter_rate, drop_rate = (
+            rates[: len(COUNTER_NAMES)]
+        )
+        if dead_letter_rate:
+            rate, reason = max(zip(rates[len(COUNTER_NAMES) :], DEAD_LETTER_REASONS, strict=True))
+            stats.dead_letter_reason = reason if rate else stats.dead_letter_reason  # Rates are rounded.
         while leader.limits.discards:
             stats.losses.add(*leader.limits.discards.popitem(), now)
         discarded: Any = stats.losses.report(now)
@@ -411,7 +430,8 @@ class QueueRows(Component):
             expire_rate=expire_rate,
             dead_letter_rate=dead_letter_rate,
             drop_rate=drop_rate,
-            counts=dict(zip(COUNTER_NAMES, counts, strict=True)),
+            counts=dict(zip(COUNTER_NAMES, counts, strict=False)),
+            dead_letter_reason=stats.dead_letter_reason,
             discarded=discarded,
             consumer_utilisation=None if stats.utilisation is None else round(stats.utilisation, 2),
             oldest_age=oldest,
@@ -491,6 +511,7 @@ def _counts(replica: QueueReplica, leader: QueueLeader) -> tuple[int, ...]:
         message_counts.expired,
         message_counts.dead_lettered,
         message_counts.dropped,
+        *[message_counts.died.get(outcome, 0) for outcome in DEAD_LETTER_REASONS.values()],
     )
 
 

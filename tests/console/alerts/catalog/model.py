@@ -140,6 +140,7 @@ class QueueModel:
         self._meter = _Meter()
         self._remainders: dict[str, float] = {}
         self._incoming = 0
+        self._dead_letter_reason: Any = None
         self._load, self._at = Load(), 0
 
     def advance(self, at: int) -> None:
@@ -169,7 +170,8 @@ class QueueModel:
 
     def _remove(self, reason: str, count: int) -> None:
         self._meter.counts[reason] += count
-        if self._spec.dead_letter_to is not None:
+        if count and self._spec.dead_letter_to is not None:
+            self._dead_letter_reason = "maxlen" if reason == "dropped" else reason
             self._meter.counts["dead_lettered"] += count
             self._targets[self._spec.dead_letter_to]._incoming += count
 
@@ -246,7 +248,7 @@ class QueueModel:
             dead_letter_rate=meter.rate("dead_lettered"), drop_rate=meter.rate("dropped"),
             dead_letter_exchange=None if spec.dead_letter_to is None else "", dead_letter_key=spec.dead_letter_to,
             message_ttl=spec.ttl_s and 1000 * spec.ttl_s, max_length=spec.max_length,
-            processing_time=meter.percentiles(self._at),
+            processing_time=meter.percentiles(self._at), dead_letter_reason=self._dead_letter_reason,
         )  # fmt: skip
         queue = replace(queue, **spec.fields)
         return spec.adjust(queue, self._at) if spec.adjust else queue
@@ -278,6 +280,7 @@ def as_rabbitmq_queue(queue: Queue) -> Queue:
     counts = {name: queue.counts.get(name, 0) for name in ("published", "delivered", "acked", "redelivered")}
     unknown: dict[str, Any] = dict.fromkeys((
         "group", "oldest_age", "confirm_rate", "expire_rate", "dead_letter_rate", "drop_rate", "processing_time",
+        "dead_letter_reason",
     ))  # fmt: skip
     replicas = tuple(Replica(replica.node, replica.role) for replica in queue.replicas)
     rates = (queue.publish_rate, queue.deliver_rate, queue.expire_rate, queue.drop_rate)

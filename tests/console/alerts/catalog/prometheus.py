@@ -6,6 +6,7 @@ import re
 import subprocess
 import tempfile
 from collections import defaultdict
+from pathlib import Path
 from typing import Final, NamedTuple
 from unittest import mock
 
@@ -67,8 +68,14 @@ class Prometheus:
                     labels = ",".join(f'{name}="{value}"' for name, value in sample.labels.items())
                     self._series[f'{sample.name}{{job="{job}",{labels}}}'][at_s] = sample.value
 
-    def evaluate(self) -> list[Firing]:
-        """Return the alerts that have fired. promtool only compares results, so they are read from its report."""
+    def evaluate(self, start_s: int) -> list[Firing]:
+        """Return the alerts that have fired. promtool only compares results, so they are read from its report.
+
+        As in the console, the time before ``start_s`` is history in which no alert is evaluated.
+        """
+        rules = yaml.safe_load(RULES.read_text())
+        for rule in (rule for group in rules["groups"] for rule in group["rules"] if "alert" in rule):
+            rule["expr"] = f"({rule['expr']}) and on () vector(time()) >= {start_s - self._times[0]}"
         step, length = f"{SCRAPE_INTERVAL_S}s", f"{self._times[-1] - self._times[0]}s"
         firings = f'timestamp(ALERTS{{alertstate="firing"}})[{length}:{step}]'
         test = {
@@ -79,10 +86,12 @@ class Prometheus:
             ],
             "promql_expr_test": [{"expr": f"min by (rule) (min_over_time({firings}))", "eval_time": length}],
         }
-        with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
-            yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": step, "tests": [test]}, file)
-            file.flush()
-            command = [str(PROMTOOL), "test", "rules", file.name]
+        with tempfile.TemporaryDirectory() as directory:
+            rules_path, test_path = Path(directory, "rules.yml"), Path(directory, "test.yml")
+            rules_path.write_text(yaml.safe_dump(rules))
+            suite = {"rule_files": [str(rules_path)], "evaluation_interval": step, "tests": [test]}
+            test_path.write_text(yaml.safe_dump(suite))
+            command = [str(PROMTOOL), "test", "rules", str(test_path)]
             result = subprocess.run(command, capture_output=True, text=True, check=False)
         samples = _SAMPLE.findall(result.stdout + result.stderr)
         if result.returncode and not samples:

@@ -58,7 +58,7 @@ def check_prometheus(row: Cluster, fake: FakeCluster, entry: Entry) -> None:
     """Allow further alerts during an incident, because Alertmanager does the grouping."""
     prometheus = Prometheus()
     run([entry], row, fake, "prometheus", prometheus)
-    firings = prometheus.evaluate()
+    firings = prometheus.evaluate(entry.start_s)
     assert entry.expected or not firings, firings
     for expected in entry.expected:
         deadline_s = expected.at_s + expected.within_s + MAX_DELAY_S

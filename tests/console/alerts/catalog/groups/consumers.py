@@ -8,7 +8,7 @@ from tests.console.alerts.catalog.entry import BROKERS, Entry, Expected
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases
 
 UNUSED: Final = phases(Load(publish=0, consumers=0))
-NO_DEAD_LETTER_RATE: Final = "RabbitMQ does not report dead letters by queue."
+NO_DEAD_LETTER_RATE: Final = "RabbitMQ's management API counts neither rejections nor dead letters by queue."
 STUCK: Final = Expected("queue-backlog", "Consumer worker-1 is stuck", "Restart it")
 GONE: Final = Expected("queue-backlog", "no consumers", "start it")
 
@@ -105,7 +105,7 @@ ENTRIES: Final = (
     Entry(
         "dead-letter-surge", "A faulty release rejects 90% of the messages into a dead letter queue.",
         "“rabbitmq-queue-and-dead-letter-troubleshooting”, skills.sh",
-        [Expected("dead-letters-arriving", "is dead-lettering", "[Rr]edrive")],
+        [Expected("dead-letters-arriving", "is dead-lettering.*reject.* failed", "[Rr]edrive")],
         [
             QueueSpec("work", phases(Load(), (0, Load(reject=0.9))), dead_letter_to="failed"),
             QueueSpec("failed", UNUSED),

@@ -5,12 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from tests.console.alerts.catalog.entry import BROKERS, Entry
+from tests.console.alerts.catalog.entry import Entry
 from tests.console.alerts.catalog.groups.consumers import UNUSED, work
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases
 
-NO_HISTORY: Final = "The Prometheus rule does not compare the queue with its history. Exclude the queue."
-NO_PROCESSING_TIME: Final = "RabbitMQ does not report processing times, so a long task looks stuck."
 SPRING: Final = "“Dead-Letter Queue Processing”, docs.spring.io"
 
 
@@ -45,17 +43,17 @@ ENTRIES: Final = (
         "nightly-batch", "A job publishes 300,000 messages in 10 minutes, which take 83 minutes to drain.",
         "“rabbitmq-alerts-setup-guide”, qarote.io",
         queues=work(Load(publish=0), (0, Load(publish=500)), (600, Load(publish=0))), history_s=600, end_s=900,
-        gaps={"prometheus": NO_HISTORY},
     ),
     Entry(
         "long-tasks", "Workers hold each message for five minutes, as they have done before.", "kedacore/keda#356",
         queues=[QueueSpec("work", run_long_tasks)], history_s=1400, end_s=900,
-        gaps={"prometheus": NO_HISTORY, "rabbitmq": NO_PROCESSING_TIME},
     ),
     Entry(
         "first-long-task", "A task takes five minutes, in a queue without such a task in the last hour.",
         "kedacore/keda#356", queues=[QueueSpec("work", run_long_tasks)],
-        gaps=dict.fromkeys(BROKERS, "Until it ends, it looks like a hung consumer. The alert says so."),
+        gaps=dict.fromkeys(
+            ("embedded", "rabbitmq"), "Until it ends, it looks like a hung consumer. The alert says so."
+        ),
     ),
     Entry(
         "one-slow-task", "One task takes 20 seconds while the other workers keep the queue empty.",
@@ -73,7 +71,6 @@ ENTRIES: Final = (
     Entry(
         "scheduled-drain", "Messages accumulate until a periodic job reads them, as it has done before.", SPRING,
         queues=[QueueSpec("work", drain_every_10_min)], history_s=600, start_s=0, end_s=900,
-        gaps={"prometheus": NO_HISTORY},
     ),
     Entry(
         "parked-dead-letters", "A queue retains 300 failed messages, and occasionally receives another.", SPRING,

@@ -55,7 +55,7 @@ ENTRIES: Final = (
     Entry(
         "incident-after-three-outages", "A requeue loop starts after three short outages.", "Constructed",
         [*map(unreachable, THREE_OUTAGES), storm(140)], requeue_loop(140), outages(*THREE_OUTAGES),
-        end_s=190, step_s=10,
+        end_s=240, step_s=10,
     ),
     Entry(
         "long-outage-after-three-outages", "The cluster fails again after three short outages.", "Constructed",
