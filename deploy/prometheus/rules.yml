@@ -21,8 +21,12 @@ groups:
         expr: sum by (cluster) (rabbitmq_queue_messages_ready{job="mqconsole"})
       - record: cluster:rabbitmq_queue_messages_unacked:sum
         expr: sum by (cluster) (rabbitmq_queue_messages_unacked{job="mqconsole"})
-      - record: queue:mqconsole_queue_messages_published:increase5m
-        expr: sum by (cluster, vhost, queue) (increase(mqconsole_queue_messages_published_total[5m]))
+      # Unlike increase(), this has no value until a queue is 5 minutes old, so a new queue does not count as idle.
+      - record: queue:mqconsole_queue_idle:bool5m
+        expr: |
+          min by (cluster, vhost, queue) (
+            mqconsole_queue_messages_published_total == bool mqconsole_queue_messages_published_total offset 5m
+          )
       # The size of a backlog at the time when clients collect it.
       - record: queue:rabbitmq_queue_messages_ready:collected2m
         expr: |
@@ -35,7 +39,7 @@ groups:
           group by (cluster, vhost, queue) (
             (mqconsole_queue_parked == 1
               unless on (cluster, vhost, queue) max_over_time(rabbitmq_detailed_queue_consumers[3h]) > 0)
-            or (min_over_time(queue:mqconsole_queue_messages_published:increase5m[15m]) == 0
+            or (max_over_time(queue:mqconsole_queue_idle:bool5m[15m]) == 1
               and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]) > 0)
             or (max by (cluster, vhost, queue) (rabbitmq_detailed_queue_messages_ready)
                 <= 1.2 * max_over_time(queue:rabbitmq_queue_messages_ready:collected2m[3h])

@@ -75,6 +75,14 @@ def redrive_all(cluster: Cluster, name: str, **params: Any) -> int:
     return sent
 
 
+def test_a_queue_reports_the_reason_for_its_dead_letters(cluster: Cluster) -> None:
+    create_dead_letters(cluster, 3, "reason", "reason.dead")
+    adapter = EmbeddedCluster(cluster.config.home)
+    cluster.wait_for(
+        lambda: adapter.queue("/", "reason").dead_letter_reason == "rejected", "the reason is known"
+    )
+
+
 def wait_for_count(cluster: Cluster, name: str, count: int) -> None:
     """Wait until a queue reports ``count`` messages. Statistics are updated with a delay."""
     cluster.wait_for(lambda: cluster.queue(name)["messages"] == count, f"{name} has {count} messages")

@@ -55,10 +55,11 @@ def test_an_unreadable_diagnosis_is_renewed(clock: Clock, fake: FakeCluster, sto
     fake.put(queue("work", messages=3, ready=0, unacked=0, consumers=0, holds_unroutable=True))
     clock.evaluate()
     clock.evaluate(200)
-    Alert.objects.update(diagnosis=stored)
-    assert describe(Alert.objects.get()) == "Messages in work are not being processed in time."
+    alerts = Alert.objects.filter(rule__slug="queue-backlog", state=Alert.State.FIRING)
+    alerts.update(diagnosis=stored)
+    assert describe(alerts.get()) == "Messages in work are not being processed in time."
     clock.evaluate(1)
-    assert "Dead letters reach no queue" in describe(Alert.objects.get(state=Alert.State.FIRING))
+    assert "Dead letters reach no queue" in describe(alerts.get())
 
 
 @pytest.mark.usefixtures("channel")
