@@ -159,7 +159,7 @@ class QueueModel:
         while spec.ttl_s is not None and self._ready and at - self._ready[0].published >= spec.ttl_s:
             self._remove("expired", self._ready.popleft().count)
         taken = _count(_take(self._ready, load.get))
-        counts.update(delivered=taken + load.requeue, acked=taken, redelivered=load.requeue)
+        counts.update(published=0, delivered=taken + load.requeue, acked=taken, redelivered=load.requeue)
         self._consume()
         if spec.max_length is not None:
             self._remove("dropped", _count(_take(self._ready, _count(self._ready) - spec.max_length)))
