@@ -306,7 +306,7 @@ groups:
           runbook_url: https://mq.example.org/runbooks/disk-watermark/
       - alert: MqconsoleDiskFullForecast
         expr: predict_linear(rabbitmq_disk_space_available_bytes[1h], 4 * 3600) < rabbitmq_disk_space_available_limit_bytes
-        for: 5m
+        for: 3m
         keep_firing_for: 5m
         labels:
           severity: warning
@@ -346,6 +346,16 @@ groups:
         annotations:
           summary: "The connections to {{ $labels.cluster }} are growing by {{ $value | humanize }} per second."
           runbook_url: https://mq.example.org/runbooks/connection-leak/
+      - alert: MqconsoleChannelLeak
+        expr: sum by (cluster) (deriv(rabbitmq_channels{job="mqconsole"}[45s])) > 1
+        for: 4m
+        keep_firing_for: 5m
+        labels:
+          severity: warning
+          rule: channel-leak
+        annotations:
+          summary: "The channels of {{ $labels.cluster }} are growing by {{ $value | humanize }} per second."
+          runbook_url: https://mq.example.org/runbooks/channel-leak/
       - alert: MqconsoleQueueLeak
         expr: sum by (cluster) (deriv(rabbitmq_queues{job="mqconsole"}[45s])) > 1
         for: 4m
@@ -366,6 +376,16 @@ groups:
         annotations:
           summary: "Clients of {{ $labels.cluster }} open {{ $value | humanize }} connections per second."
           runbook_url: https://mq.example.org/runbooks/connection-churn/
+      - alert: MqconsoleMqttDuplicateClientId
+        expr: mqconsole_mqtt_duplicate_client_ids > 0
+        for: 1m
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: mqtt-duplicate-client-id
+        annotations:
+          summary: "MQTT clients of {{ $labels.cluster }} with the same client ID disconnect each other."
+          runbook_url: https://mq.example.org/runbooks/mqtt-duplicate-client-id/
       - alert: MqconsoleAuthenticationFailures
         expr: sum by (cluster) (rate(rabbitmq_auth_attempts_failed_total[1m])) > 1
         for: 30s

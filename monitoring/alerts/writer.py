@@ -22,8 +22,10 @@ from monitoring.alerts.rules.states import (
     AlertLifecycle,
     State,
     advance,
+    can_delay_notification,
     fire,
     firing_time,
+    is_tolerated,
     relapse,
 )
 from monitoring.diagnosis.causes import Diagnosis
@@ -285,7 +287,7 @@ class AlertWriter:
                     # A pending alert must not suppress one that fires. The effect confirms it, so it fires now.
                     before = _lifecycle_of(cause)
                     firings = self._previous_firings.get((cause.rule_id, cause.subject), ())
-                    self._apply_lifecycle(cause, before, fire(before, now, firings))
+                    self._apply_lifecycle(cause, before, fire(before, now, cause.rule, firings))
             # A new cause has no primary key yet. Use 0, which differs from every stored cause ID and from
             # None.
             if (None if cause is None else cause.pk or 0) != alert.cause_id:
@@ -298,6 +300,11 @@ class AlertWriter:
             *MaintenanceWindow.objects.filter(Q(weekly=True) | Q(ends__gt=self._now)),
         ]
         suppressions = [suppression for suppression in suppressions if suppression.is_active(self._now)]
+        urgent_cause_pks = {
+            alert.cause_id
+            for alert in self._open_alerts.values()
+            if alert.cause_id and alert.fired and alert.severity == Severity.CRITICAL
+        }
         for alert in self._open_alerts.values():
             is_silenced = any(suppression.covers(alert) for suppression in suppressions)
             if alert.silenced != is_silenced:
@@ -305,11 +312,21 @@ class AlertWriter:
             has_just_fired = id(alert) in self._fired
             has_cause = alert.cause is not None if alert.cause_id is None else True
             should_notify = alert.fired and not (alert.clear_since or is_silenced or has_cause)
+            if not (is_silenced or has_cause) and _is_unreported_repeat(alert):
+                can_wait = can_delay_notification(_lifecycle_of(alert), self._now.timestamp())
+                if can_wait and alert.pk not in urgent_cause_pks:
+                    continue
+                has_just_fired = should_notify = (
+                    True  # Even if it is recovering: a delay must not discard it.
+                )
             if not (has_just_fired or (should_notify and not alert.notified)):
                 continue
             if should_notify:
                 self._set(alert, notified=True)
             text = alert.text if has_just_fired else f"Still firing: {alert.text}"
+            if alert.clear_since:
+                with override("en"):
+                    text = descriptions.describe(alert, as_fired=True)
             if has_just_fired and alert.flapping:
                 text += (
                     " The alert is flapping and will keep firing until the condition has stayed "
@@ -366,6 +383,13 @@ def to_group_member(key: int, alert: Alert) -> GroupMember:
         cleared=_to_timestamp(alert.clear_since or alert.resolved),
         is_flapping=alert.flapping,
     )
+
+
+def _is_unreported_repeat(alert: Alert) -> bool:
+    """Return True if the alert is for a repeated, tolerated outage, and its firing has not been recorded."""
+    if not alert.flapping or alert.notified or not is_tolerated(alert.rule):
+        return False
+    return alert.pk is None or not alert.changes.exists()
 
 
 def _has_new_owners(alert: Alert, finding: Finding) -> bool:

@@ -6,6 +6,7 @@ The collector stores the results. Code that cannot rely on the collector compute
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Final
@@ -38,6 +39,8 @@ MIN_BACKLOG_S: Final = 5.0
 """Messages that wait for less than this are not a backlog."""
 MIN_LOOP_SHARE: Final = 0.5
 """From this share of failed redeliveries, a queue may be in a redelivery loop."""
+MIN_DUPLICATE_TAKEOVERS: Final = 10
+"""A device that reconnects also takes over its own session, but not this often in a row."""
 _QUEUE_METRICS: Final = {
     **{name: name for name in SUMMED_METRICS if name != "replicas_missing"},
     "depth": "messages",
@@ -95,6 +98,8 @@ def affected_objects(nodes: Collection[Node], health: Health | None) -> Affected
         affected["unroutable_rate"] = dict.fromkeys(exchanges, "")
     if expired := {escape_for_storage(name) for node in nodes for name in node.expired_queues}:
         affected["expired_queue_messages"] = dict.fromkeys(expired, "")
+    if client_ids := find_duplicate_client_ids(nodes):
+        affected["duplicate_client_ids"] = dict.fromkeys(map(escape_for_storage, client_ids), "")
     for item in list_restrictions(nodes):
         label = escape_for_storage(queue_name(item.vhost, item.queue) if item.queue else item.vhost)
         affected["restrictions"] = {**affected.get("restrictions", {}), label: item.resource}
@@ -103,6 +108,14 @@ def affected_objects(nodes: Collection[Node], health: Health | None) -> Affected
             if owners := getattr(node, field):
                 affected[metric] = {**affected.get(metric, {}), node.name: json.dumps([*map(asdict, owners)])}
     return affected
+
+
+def find_duplicate_client_ids(nodes: Iterable[Node]) -> list[str]:
+    """Return the MQTT client IDs whose connections keep replacing each other, on one node or on several."""
+    takeovers: Counter[str] = Counter()
+    for node in nodes:
+        takeovers.update(node.session_takeovers if node.running else {})
+    return [client_id for client_id, count in takeovers.items() if count >= MIN_DUPLICATE_TAKEOVERS]
 
 
 def draining_nodes(nodes: Iterable[Node]) -> frozenset[str]:
@@ -323,8 +336,11 @@ def node_summary_values(nodes: Sequence[Node]) -> Values:
     """Return the cluster metrics that are derived from its nodes."""
     running = [node for node in nodes if node.running]
     unroutable = [node.unroutable_rate for node in running if node.unroutable_rate is not None]
+    channels = [node.channels for node in running if node.channels is not None]
     return {
         **({"unroutable_rate": sum(unroutable)} if unroutable else {}),
+        **({"channels": float(sum(channels))} if channels else {}),
+        "duplicate_client_ids": float(len(find_duplicate_client_ids(running))),
         "restrictions": float(len(list_restrictions(running))),
         "expired_queue_messages": float(sum(sum(node.expired_queues.values()) for node in running)),
         "reachable": 1.0,

@@ -122,6 +122,8 @@ _METRICS: Final = (
     Metric(132, "planned_restart", _("Planned restart in progress"), "flag", _CLUSTER),
     Metric(133, "connection_rate", _("Connections opened"), "count/s", _CLUSTER),
     Metric(134, "login_failure_rate", _("Authentication failures"), "count/s", _CLUSTER),
+    Metric(140, "channels", _("Channels"), "count", _CLUSTER),
+    Metric(141, "duplicate_client_ids", _("Duplicate MQTT client IDs"), "count", _CLUSTER),
     Metric(63, "queues", _("Queues"), "count", _CLUSTER),
     Metric(64, "queues_without_leader", _("Queues without a leader"), "count", _CLUSTER),
     Metric(65, "dead_letters", _("Messages in dead-letter queues"), "messages", _CLUSTER),

@@ -117,6 +117,7 @@ class NodeDetail(ResponseSchema):
     unroutable_rate: float | None = Field(description="Messages per second that unexpectedly match no queue.")
     unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
     expired_queues: dict[str, int] = Field(description="Messages lost with queues that have just expired.")
+    session_takeovers: dict[str, int] = Field(description="Recent MQTT session takeovers, by client ID.")
 
 
 class NodeList(ResponseSchema):

@@ -184,6 +184,16 @@ def test_takeover_closes_the_old_connection_and_publishes_its_will_first(connect
     old.disconnects.get(timeout=WAIT_TIMEOUT_S)
 
 
+def test_nodes_report_the_takeovers_of_a_client_id(cluster: MqttCluster, connect: Connect) -> None:
+    for node in ("node1", "node2", "node2", "node1"):
+        connect(node, "twin")
+
+    def count_takeovers() -> int:
+        return sum(node.get("session_takeovers", {}).get("twin", 0) for node in cluster.snapshot()["nodes"])
+
+    cluster.wait_for(lambda: count_takeovers() == 3, "the nodes report three takeovers")
+
+
 def test_delayed_will_is_canceled_by_a_reconnect_and_published_when_the_session_ends(
     connect: Connect,
 ) -> None:

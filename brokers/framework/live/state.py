@@ -429,6 +429,7 @@ def _filter_node(scope: Scope, node: Node) -> Node:
         node,
         unroutable_exchanges=(),
         expired_queues={},
+        session_takeovers={},
         memory_owners=(),
         disk_owners=(),
         memory_by_vhost={},

@@ -188,7 +188,12 @@ def measure(rule: Rule, points: Points, now: float, limit: float | None = None) 
     # A metric that has just crossed the limit is moving away from it, but its alert must not resolve.
     if samples[-1][1] == limit or (samples[0][1] - limit) * (level - limit) < 0:
         return 0.0
-    return _seconds_until(level, slope, limit)
+    forecast_s = _seconds_until(level, slope, limit)
+    if rule.metric != "disk_free":
+        return forecast_s
+    # A disk can fill before the trend of the window shows it. The last sample covers only a part of its interval.
+    recent_s = _seconds_until(samples[-1][1], fit_trend(samples[-3:-1], now)[0], limit)
+    return min(forecast_s, recent_s) if recent_s < rule.window else forecast_s
 
 
 def find_trend_start(rule: Rule, points: Points, now: float) -> float | None:

@@ -192,10 +192,10 @@ _BUILTIN_RULES: Final = (
     ),
     _builtin(
         "disk-full-forecast", "node", "disk_free", kind="forecast", comparison="below",
-        threshold=4 * HOUR, clear_threshold=6 * HOUR, window=HOUR, duration=5 * MINUTE,
+        threshold=4 * HOUR, clear_threshold=6 * HOUR, window=HOUR, duration=3 * MINUTE,
         keep_firing=5 * MINUTE, name=_("Disk predicted to fill up"),
         description=_("At the rate of the last hour, a node will reach its free disk space limit within "
-            "hours."),
+            "hours, or at the current rate within one hour."),
         message=_("{subject} is estimated to reach its free disk space limit in {value}."),
         at_limit_message=_("{subject} has reached its free disk space limit."),
     ),
@@ -222,6 +222,12 @@ _BUILTIN_RULES: Final = (
         message=_("The number of connections is growing by {value}. Find the client that does not close them."),
     ),
     _builtin(
+        "channel-leak", "cluster", "channels", kind="rate", threshold=1, clear_threshold=0.1, window=30,
+        duration=4 * MINUTE, keep_firing=5 * MINUTE, name=_("Channel leak"),
+        description=_("The number of channels has grown steadily for minutes."),
+        message=_("The number of channels is growing by {value}. Find the client that does not close them."),
+    ),
+    _builtin(
         "queue-leak", "cluster", "queues", kind="rate", threshold=1, clear_threshold=0.1, window=30,
         duration=4 * MINUTE, keep_firing=5 * MINUTE, name=_("Queue leak"),
         description=_("The number of queues has grown steadily for minutes."),
@@ -232,6 +238,12 @@ _BUILTIN_RULES: Final = (
         keep_firing=5 * MINUTE, name=_("High connection churn"),
         description=_("Clients open connections at a high rate, which uses much CPU time."),
         message=_("Clients open connections at {value}. Make them reuse their connections."),
+    ),
+    _builtin(
+        "mqtt-duplicate-client-id", "cluster", "duplicate_client_ids", threshold=0, duration=MINUTE,
+        keep_firing=MINUTE, name=_("Duplicate MQTT client ID"),
+        description=_("MQTT clients that have the same client ID repeatedly disconnect each other."),
+        message=_("MQTT clients with the same client ID disconnect each other. Give each a unique ID."),
     ),
     _builtin(
         "authentication-failures", "cluster", "login_failure_rate", threshold=1, clear_threshold=0.5,

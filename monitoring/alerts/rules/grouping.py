@@ -71,6 +71,8 @@ _EFFECTS: Final[Mapping[tuple[str, str], _Effects]] = {
     ("node", "broken_links"): _Effects(at_onset=("broken_links",)),
     ("node", "certificate_days"): _Effects(at_onset=("certificate_days",)),
     ("cluster", "login_failure_rate"): _Effects(("connection_rate",)),
+    ("cluster", "duplicate_client_ids"): _Effects(("connection_rate",)),
+    ("cluster", "connections"): _Effects(at_onset=("channels",)),
     ("node", "fsync_ms"): _Effects(at_onset=("fsync_ms", *_REPLICATION[1:])),
     ("cluster", "backups_failed"): _Effects(("backup_overdue",)),
     ("console", "beat"): _Effects(("checks",)),

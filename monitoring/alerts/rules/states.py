@@ -10,6 +10,9 @@ unknown result changes no state, but restarts the ``keep_firing`` period.
 An alert that fires ``FLAPPING_MIN_FIRINGS`` times within ``FLAP_WINDOW_S`` is *flapping*. It keeps firing until its
 condition has been clear for ``FLAP_RECOVERY_S``, so that it does not notify every time. A relapse in that period
 fires it again, at most once per ``RELAPSE_INTERVAL_S``.
+
+The cluster tolerates the outage of a node, so a node is already flapping at its second outage, and the first
+notification of that alert waits while the outages are brief (``can_delay_notification``).
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ FLAP_RECOVERY_S: Final = 600.0
 RELAPSE_INTERVAL_S: Final = 300.0
 FIRST_RELAPSE_S: Final = 15.0
 """The first relapse that lasts this long does not wait for ``RELAPSE_INTERVAL_S``."""
+BRIEF_OUTAGE_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,13 +87,28 @@ def advance(
         return replace(lifecycle, refired=now) if _is_relapse_due(lifecycle, now, rule) else lifecycle
     if lifecycle.started > now:
         lifecycle = replace(lifecycle, started=now)
-    return lifecycle if now - lifecycle.started < rule.duration else fire(lifecycle, now, previous_firings)
+    is_due = now - lifecycle.started >= rule.duration
+    return fire(lifecycle, now, rule, previous_firings) if is_due else lifecycle
 
 
-def fire(lifecycle: AlertLifecycle, now: float, previous_firings: Collection[float]) -> AlertLifecycle:
+def fire(
+    lifecycle: AlertLifecycle, now: float, rule: Rule, previous_firings: Collection[float]
+) -> AlertLifecycle:
     """Return the state of a pending alert that fires at ``now``."""
     recent = sum(1 for at in previous_firings if now - FLAP_WINDOW_S <= at <= now)
-    return replace(lifecycle, state="firing", fired=now, flapping=recent + 1 >= FLAPPING_MIN_FIRINGS)
+    min_firings = FLAPPING_MIN_FIRINGS - 1 if is_tolerated(rule) else FLAPPING_MIN_FIRINGS
+    return replace(lifecycle, state="firing", fired=now, flapping=recent + 1 >= min_firings)
+
+
+def is_tolerated(rule: Rule) -> bool:
+    """Return True if ``rule`` reports an outage that the cluster's redundancy hides from clients."""
+    return rule.metric == "up"
+
+
+def can_delay_notification(lifecycle: AlertLifecycle, now: float) -> bool:
+    """Return True if the outages of a flapping alert began less than ``RELAPSE_INTERVAL_S`` ago, and are brief."""
+    outage_s = 0.0 if lifecycle.clear_since else now - (lifecycle.relapsed or lifecycle.started)
+    return outage_s < BRIEF_OUTAGE_S and 0 <= now - lifecycle.started < RELAPSE_INTERVAL_S
 
 
 def relapse(lifecycle: AlertLifecycle, now: float) -> AlertLifecycle:

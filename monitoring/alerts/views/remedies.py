@@ -72,7 +72,13 @@ _LINKS_BY_RULE: Final = {
         _POLICIES,
     ),
     **dict.fromkeys(
-        ("file-descriptors-high", "connection-leak", "connection-churn"),
+        (
+            "file-descriptors-high",
+            "connection-leak",
+            "connection-churn",
+            "channel-leak",
+            "mqtt-duplicate-client-id",
+        ),
         (_RemedyLink(_("Connections"), "connections"),),
     ),
     "authentication-failures": (_NODES,),

@@ -15,6 +15,7 @@ from brokers.framework.live.state import Delta, State, merge
 from brokers.framework.live.watcher import ClusterWatcher
 from monitoring.timeseries.block import Grid
 from monitoring.timeseries.block_builder import AGE_METRICS, BlockBuilder, from_stored, to_stored
+from monitoring.timeseries.collector.losses import RetainedLosses
 from monitoring.timeseries.collector.restarts import PlannedRestarts
 from monitoring.timeseries.latest import Columns
 from monitoring.timeseries.live import (
@@ -85,6 +86,7 @@ class Sampler:
         self._new_exclusive_queues: dict[Subject, float] = {}
         self._counters: dict[tuple[str, str], deque[tuple[float, int]]] = {}
         self._restarts = PlannedRestarts()
+        self._losses = RetainedLosses()
         self._internal: set[Subject] = set()
         """The console's own queues, which the cluster's number of queues excludes."""
         self._is_unreachable = False
@@ -188,7 +190,7 @@ class Sampler:
                     client_rates[metric] += self._counter_rate(at, (name, counter), node.totals[counter])
             self._put(at, Subject("node", name), values)
         drained = draining_nodes(sample.nodes.values())
-        for subject, queue in sample.queues.items():
+        for subject, queue in self._losses.apply(at, sample.queues, deleted).items():
             if queue.is_internal:
                 self._internal.add(subject)
             if queue.exclusive and subject not in self._current:

@@ -66,6 +66,38 @@ def test_notifications_have_the_cause_the_action_and_the_effects(clock: Clock, f
     )
 
 
+def fail_briefly(clock: Clock, fake: FakeCluster) -> None:
+    for is_down in (True, True, False, False):
+        set_state(fake, is_node_down=is_down, is_leaderless=False)
+        clock.evaluate()
+        Notification.objects.update(state=Notification.State.DELIVERED)
+
+
+def test_second_brief_outage_of_a_node_is_notified_after_five_minutes(
+    clock: Clock, fake: FakeCluster
+) -> None:
+    fail_briefly(clock, fake)
+    fail_briefly(clock, fake)
+    clock.evaluate(280)
+    assert queued_notifications() == [FIRING, RESOLVED]
+    clock.evaluate()
+    assert deliver()["text"].startswith("node3 is down. The alert is flapping")
+    clock.evaluate()
+    clock.evaluate(600)
+    assert queued_notifications() == [FIRING, RESOLVED] * 2
+
+
+@pytest.mark.parametrize(("is_leaderless", "outage_s"), [(False, 30), (True, 5)])
+def test_second_outage_of_a_node_is_notified_if_it_lasts_or_affects_clients(
+    clock: Clock, fake: FakeCluster, is_leaderless: bool, outage_s: int
+) -> None:
+    fail_briefly(clock, fake)
+    set_state(fake, is_node_down=True, is_leaderless=is_leaderless)
+    clock.evaluate()
+    clock.evaluate(outage_s)
+    assert queued_notifications() == [FIRING, RESOLVED, FIRING]
+
+
 def test_every_runbook_has_advice_for_notifications() -> None:
     for path in runbooks.RUNBOOKS_DIR.rglob("*.md"):
         headings = [line[3:] for line in path.read_text().splitlines() if line.startswith("## ")]

@@ -47,6 +47,7 @@ COLLECTOR_METRICS = (
     "backups_damaged",
     "backups_failed",
     "dead_letters",
+    "duplicate_client_ids",
     "expired_queue_messages",
     "planned_restart",
     "unroutable_rate",

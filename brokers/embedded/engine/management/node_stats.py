@@ -209,6 +209,7 @@ class Statistics(Component):
                 _exchange_label(*key) for key in self._broker.traffic.unroutable_exchanges
             ),
             expired_queues=self._broker.counters.expired_queues.report(self._scheduler.now()),
+            session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
             memory_owners=_list_largest_owners(shares.memory, self._metadata.state.by_group),

@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime, tzinfo
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -75,6 +76,7 @@ def play(
         if broker == "rabbitmq":
             fake.put(*map(as_rabbitmq_queue, fake.queues.values()))
             consumers[:] = map(as_rabbitmq_consumer, consumers)
+            fake.put(*(replace(node, channels=None, session_takeovers={}) for node in fake.nodes.values()))
         yield at
 
 

@@ -91,7 +91,7 @@ class Rates:
 
 
 class RecentLosses:
-    """Counts lost messages by key, and reports each key for long enough that a single loss raises an alert."""
+    """Counts lost messages or sessions by key, and reports each for long enough that one loss raises an alert."""
 
     __slots__ = ("_losses",)
 
@@ -128,6 +128,7 @@ class Counters:
         """The number of queues created through this node by clients or operators. Likewise ``deleted``."""
         self.deleted = 0
         self.expired_queues = RecentLosses()
+        self.session_takeovers = RecentLosses()
         self._closed_totals: Counter[str] = Counter()
         self._closed_by_vhost: WeakKeyDictionary[VHost, Counter[str]] = WeakKeyDictionary()
         """Weak keys drop the counters of a deleted virtual host."""

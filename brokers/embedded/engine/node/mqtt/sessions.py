@@ -51,6 +51,7 @@ LEVELS_PER_WEIGHT: Final = 32
 WILL_WAIT_S: Final = 2.0
 """Maximum wait for a client's previous will, so that an unavailable queue does not block its login."""
 LEASE_CHECK_INTERVAL_MS: Final = 100
+MAX_REPORTED_ID_LENGTH: Final = 128
 
 
 def weigh(change: SessionChange) -> int:
@@ -188,6 +189,10 @@ class MqttSessions:
             owner = session.connection if session is not None and session.is_connected else None
             if (local := self.on_superseded.get((event.vhost, client_id))) is not None and local[0] != owner:
                 self.on_superseded.pop((event.vhost, client_id))[1]()
+                if owner is not None:
+                    name = client_id[:MAX_REPORTED_ID_LENGTH]
+                    label = name if event.vhost == "/" else f"{name} ({event.vhost})"
+                    self._broker.counters.session_takeovers.add(label, 1, self._scheduler.now())
         self._expiry.check_soon(event.vhost, event.client_ids)
         self._orphans.on_ended(event.vhost, event.ended_recipients)
 

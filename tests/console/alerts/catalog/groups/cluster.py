@@ -17,9 +17,6 @@ from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.standby import standby_site
 
 EMBEDDED: Final[tuple[Broker, ...]] = ("embedded", "prometheus")
-FLAPPING_GAPS: Final[dict[Broker, str]] = dict.fromkeys(
-    ("embedded", "rabbitmq"), "Each outage notifies until the third one marks the alert as flapping."
-)
 
 
 def stop_nodes(downtime_s: Callable[[int, int], int], *, is_graceful: bool = False) -> Script:
@@ -109,12 +106,12 @@ ENTRIES: Final = (
     Entry(
         "node-flapping", "A node is killed every 90 s, and is down for 25 s.", "helm/charts#12730",
         [Expected("node-down", "node2", "log")], script=stop_nodes(flap),
-        step_s=10, gaps=FLAPPING_GAPS,
+        step_s=10,
     ),
     Entry(
         "node-flapping-gracefully", "A liveness probe stops a node gracefully every 90 s.", "helm/charts#23095",
         [Expected("node-down", "node2", "log")], script=stop_nodes(flap, is_graceful=True),
-        step_s=10, gaps=FLAPPING_GAPS,
+        step_s=10,
     ),
     Entry(
         "replica-lag", "A follower with a slow disk falls behind.", "rabbitmq/rabbitmq-server#14675",

@@ -32,6 +32,12 @@ ENTRIES: Final = (
         [STUCK], work(Load(consumers=1, prefetch=0, task_s=1 / 60), (0, Load(consumers=1, prefetch=0, hung=1))),
     ),
     Entry(
+        "consumer-hung-on-first-task", "The workers of an idle queue hang on their first messages.",
+        "celery/celery#2077", [STUCK],
+        [QueueSpec("work", lambda at: Load(publish=8 * (at == 0), consumers=2, prefetch=1, hung=2))],
+        brokers=["embedded"],
+    ),
+    Entry(
         "one-consumer-hung", "One consumer holds its messages while the others keep the queue empty.",
         "celery/celery#5243", [STUCK], work(Load(), (0, Load(hung=1))),
         gaps={
@@ -128,6 +134,10 @@ ENTRIES: Final = (
     Entry(
         "publisher-stopped", "A scheduler stops publishing while its process stays alive.", "celery/celery#824",
         [Expected("queue-backlog", "publish", "publisher")], work(Load(), (0, Load(publish=0))),
-        gaps=dict.fromkeys(BROKERS, "It looks like the end of business hours. Add a rule on the publish rate."),
+        gaps=dict.fromkeys(
+            BROKERS,
+            "Its timeline is identical to that of the healthy `business-hours-traffic`, so no rule can report only "
+            "this one. Add a rule on the publish rate of a queue that must never be idle.",
+        ),
     ),
 )  # fmt: skip

@@ -55,7 +55,11 @@ ENTRIES: Final = (
     Entry(
         "first-long-task", "A task takes five minutes, in a queue without such a task in the last hour.",
         "kedacore/keda#356", queues=[QueueSpec("work", run_long_tasks)],
-        gaps=dict.fromkeys(BROKERS, "Until it ends, it looks like a hung consumer. The alert says so."),
+        gaps=dict.fromkeys(
+            BROKERS,
+            "Until the task ends, its timeline is identical to that of `consumer-hung-on-first-task`, which must "
+            "notify by then. The alert says that it may be a long task.",
+        ),
     ),
     Entry(
         "one-slow-task", "One task takes 20 seconds while the other workers keep the queue empty.",

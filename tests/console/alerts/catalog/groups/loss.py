@@ -27,6 +27,10 @@ def loses(reason: DiscardReason, rate: float, until_s: float = 1e9) -> Callable[
     return adjust
 
 
+def lose_before_leader_change(reported: Queue, at: int) -> Queue:
+    return loses("rejected", 0)(reported, at) if at < 5 else replace(reported, leader="node2", term=2)
+
+
 def discarded(cause: str, action: str) -> list[Expected]:
     return [Expected("messages-discarded", cause, action, URGENT_S)]
 
@@ -103,6 +107,11 @@ ENTRIES: Final = (
             adjust=loses("overtaken", 830),
         )],
         gaps={"rabbitmq": NOT_REPORTED},
+    ),
+    Entry(
+        "loss-before-leader-change", "One message is lost, and the queue gets a new leader 5 seconds later.",
+        "Constructed", discarded("has discarded", "dead.letter"),
+        [QueueSpec("work", phases(Load()), adjust=lose_before_leader_change)], brokers=("embedded",),
     ),
     Entry(
         "mqtt-session-overflow", "The session of an offline subscriber is full.", "vernemq/vernemq#769",

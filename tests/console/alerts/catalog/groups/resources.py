@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.console.alerts.catalog.entry import BROKERS, URGENT_S, Entry, Expected
+from tests.console.alerts.catalog.entry import URGENT_S, Entry, Expected
 from tests.console.fakes.cluster import FakeCluster, node, queue
 
 GB: Final = 10**9
@@ -19,6 +19,14 @@ def first_node(fields: Callable[[int], dict[str, object]]) -> Script:
 def all_nodes(fields: Callable[[int], dict[str, object]]) -> Script:
     """Report the same fields on every node, as a function of the seconds since the fault."""
     return lambda fake, at: fake.put(*(node(number, **fields(max(0, at))) for number in (1, 2, 3)))
+
+
+def take_over_session(count: Callable[[int], int]) -> Script:
+    """Report ``count(at)`` connections of one MQTT client ID, each of which has replaced the previous one."""
+    return first_node(lambda at: {
+        "totals": {"connections_opened": count(max(0, at))},
+        "session_takeovers": {"sensor-7": count(at)} if at > 0 else {},
+    })  # fmt: skip
 
 
 def leak_queues(fake: FakeCluster, at: int) -> None:
@@ -47,7 +55,7 @@ ENTRIES: Final = (
         "rabbitmq/rabbitmq-server#12159", [Expected("disk-full-forecast", "disk", "[Ff]ree")],
         script=first_node(lambda at: {"disk_free": 12 * GB - 5_000_000 * max(0, at), "disk_limit": 2 * GB}),
         history_s=1800, end_s=330, step_s=60,
-        gaps=dict.fromkeys(BROKERS, "The forecast uses the last hour, to ignore batches, so it alerts later."),
+        gaps={"prometheus": "The Prometheus rule uses only the trend of the last hour, so it alerts later."},
     ),
     Entry(
         "file-descriptors-exhausted", "A node runs out of file descriptors.", "rabbitmq/rabbitmq-server#1863",
@@ -63,7 +71,7 @@ ENTRIES: Final = (
         "channel-leak", "A connection opens 2 channels per second and closes none.", "ruby-amqp/bunny#250",
         [Expected("channel-leak", "channels", "reuse")],
         script=first_node(lambda at: {"channels": 60 + 2 * max(0, at)}), end_s=300, step_s=60,
-        gaps=dict.fromkeys(BROKERS, "Channels per connection are not a metric."),
+        gaps={"rabbitmq": "RabbitMQ's list of nodes does not report open channels."},
     ),
     Entry(
         "queue-leak", "A result backend declares 2 queues per second and deletes none.", "actumn/celery.node#109",
@@ -77,14 +85,25 @@ ENTRIES: Final = (
     Entry(
         "mqtt-duplicate-client-id", "Two clients with one client ID disconnect each other every second.",
         "emqx/emqx#935", [Expected("mqtt-duplicate-client-id", "client ID", "unique")],
-        script=first_node(lambda at: {"totals": {"connections_opened": max(0, at)}}), end_s=300, step_s=60,
-        gaps=dict.fromkeys(BROKERS, "Session takeovers are not a metric."),
+        script=take_over_session(lambda at: at), end_s=300, step_s=60,
+        gaps={"rabbitmq": "RabbitMQ does not report session takeovers."},
     ),
     Entry(
         "authentication-failure-storm", "Clients fail to log in, and retry without a backoff.", "mkozak.pl",
         [Expected("authentication-failures", "Logins", "credentials", URGENT_S)],
         script=all_nodes(lambda at: {"totals": {"logins_failed": 260 * at}}), end_s=120,
         brokers=("embedded", "prometheus"),
+    ),
+    Entry(
+        "mqtt-device-reconnects", "A device on a poor network takes over its own session seven times.", "",
+        script=take_over_session(lambda at: 1 + at // 45), end_s=300, step_s=60, brokers=("embedded",),
+    ),
+    Entry(
+        "disk-bulk-write", "A backup writes 600 MB to a node's disk in two minutes.", "",
+        script=first_node(lambda at: {
+            "disk_free": 12 * GB - 5_000_000 * min(120, max(0, at)), "disk_limit": 2 * GB,
+        }),
+        history_s=1800, end_s=420, step_s=60, brokers=("embedded",),
     ),
     Entry(
         "client-scale-out", "New clients open 600 connections within 3 minutes.", "rabbitmq/rabbitmq-server#1593",
