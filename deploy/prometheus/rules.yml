@@ -21,6 +21,31 @@ groups:
         expr: sum by (cluster) (rabbitmq_queue_messages_ready{job="mqconsole"})
       - record: cluster:rabbitmq_queue_messages_unacked:sum
         expr: sum by (cluster) (rabbitmq_queue_messages_unacked{job="mqconsole"})
+      # Unlike increase(), this has no value until a queue is 5 minutes old, so a new queue does not count as idle.
+      - record: queue:mqconsole_queue_idle:bool5m
+        expr: |
+          min by (cluster, vhost, queue) (
+            mqconsole_queue_messages_published_total == bool mqconsole_queue_messages_published_total offset 5m
+          )
+      # The size of a backlog at the time when clients collect it.
+      - record: queue:rabbitmq_queue_messages_ready:collected2m
+        expr: |
+          max by (cluster, vhost, queue) (max_over_time(rabbitmq_detailed_queue_messages_ready[2m]))
+          and on (cluster, vhost, queue) increase(mqconsole_queue_messages_delivered_total[2m]) > 0
+      # Backlogs that the console's diagnosis dismisses: parked dead letters, the first 15 minutes of a batch in an
+      # idle queue, and messages that a periodic job has collected in similar numbers before.
+      - record: queue:mqconsole_queue_backlog:expected
+        expr: |
+          group by (cluster, vhost, queue) (
+            (mqconsole_queue_parked == 1
+              unless on (cluster, vhost, queue) max_over_time(rabbitmq_detailed_queue_consumers[3h]) > 0)
+            or (max_over_time(queue:mqconsole_queue_idle:bool5m[15m]) == 1
+              and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]) > 0)
+            or (max by (cluster, vhost, queue) (rabbitmq_detailed_queue_messages_ready)
+                <= 1.2 * max_over_time(queue:rabbitmq_queue_messages_ready:collected2m[3h])
+              and on (cluster, vhost, queue) rabbitmq_detailed_queue_consumers == 0
+              and max by (cluster, vhost, queue) (avg_over_time(rabbitmq_detailed_queue_consumers[3h])) <= 0.2)
+          )
 
   - name: mqconsole-alerts
     rules:
@@ -122,6 +147,7 @@ groups:
           summary: "{{ $value }} queues in {{ $labels.cluster }} would be unavailable after the loss of one machine or zone."
           runbook_url: https://mq.example.org/runbooks/single-point-of-failure/
       # Without the console's diagnosis, this is a backlog that grows or is not acknowledged.
+      # Consumers that hold only one message each may be running long tasks, so they get 15 minutes.
       - alert: MqconsoleQueueBacklog
         expr: |
           max by (cluster, vhost, queue) (mqconsole_queue_backlog) == 1
@@ -129,9 +155,12 @@ groups:
             deriv(rabbitmq_detailed_queue_messages_ready[1m]) > 0.08
             or (deriv(rabbitmq_detailed_queue_messages_unacked[1m])
               > on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]))
-            or (rabbitmq_detailed_queue_messages_unacked > 0
+            or (rabbitmq_detailed_queue_messages_unacked > rabbitmq_detailed_queue_consumers
               and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[1m]) == 0)
+            or (min_over_time(rabbitmq_detailed_queue_messages_unacked[15m]) > 0
+              and on (cluster, vhost, queue) rate(mqconsole_queue_messages_acked_total[15m]) == 0)
           )
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
         for: 3m
@@ -149,6 +178,7 @@ groups:
             or deriv(rabbitmq_queue_messages_ready{queue!="", queue!~".*(dead|dlq|dlx).*|mqtt-retained|mqtt-sessions-.*"}[2m])
           ) > 0.02
           and on (cluster, vhost, queue) mqconsole_queue_wait_seconds > 120
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) mqconsole_queue_backlog == 0
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
@@ -169,6 +199,7 @@ groups:
           unless on (cluster, vhost, queue) (
             rabbitmq_detailed_queue_consumers > 0 or rabbitmq_queue_consumers{queue!=""} > 0
           )
+          unless on (cluster, vhost, queue) queue:mqconsole_queue_backlog:expected
           unless on (cluster, vhost, queue) mqconsole_queue_backlog == 0
           unless on (cluster, vhost, queue) (mqconsole_queue_paused == 1 or mqconsole_queue_breaker_open == 1)
           unless on (cluster) mqconsole_site_role{role="primary"} == 0
@@ -253,7 +284,7 @@ groups:
           severity: critical
           rule: messages-discarded
         annotations:
-          summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) has discarded or refused {{ $value | humanize }} messages."
+          summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is dropping messages ({{ $value | humanize }} so far)."
           runbook_url: https://mq.example.org/runbooks/messages-discarded/
       - alert: MqconsoleQueueExpired
         expr: mqconsole_expired_queue_messages > 0
@@ -306,7 +337,7 @@ groups:
           runbook_url: https://mq.example.org/runbooks/disk-watermark/
       - alert: MqconsoleDiskFullForecast
         expr: predict_linear(rabbitmq_disk_space_available_bytes[1h], 4 * 3600) < rabbitmq_disk_space_available_limit_bytes
-        for: 5m
+        for: 3m
         keep_firing_for: 5m
         labels:
           severity: warning
@@ -346,6 +377,16 @@ groups:
         annotations:
           summary: "The connections to {{ $labels.cluster }} are growing by {{ $value | humanize }} per second."
           runbook_url: https://mq.example.org/runbooks/connection-leak/
+      - alert: MqconsoleChannelLeak
+        expr: sum by (cluster) (deriv(rabbitmq_channels{job="mqconsole"}[45s])) > 1
+        for: 4m
+        keep_firing_for: 5m
+        labels:
+          severity: warning
+          rule: channel-leak
+        annotations:
+          summary: "The channels of {{ $labels.cluster }} are growing by {{ $value | humanize }} per second."
+          runbook_url: https://mq.example.org/runbooks/channel-leak/
       - alert: MqconsoleQueueLeak
         expr: sum by (cluster) (deriv(rabbitmq_queues{job="mqconsole"}[45s])) > 1
         for: 4m
@@ -366,6 +407,16 @@ groups:
         annotations:
           summary: "Clients of {{ $labels.cluster }} open {{ $value | humanize }} connections per second."
           runbook_url: https://mq.example.org/runbooks/connection-churn/
+      - alert: MqconsoleMqttDuplicateClientId
+        expr: mqconsole_mqtt_duplicate_client_ids > 0
+        for: 1m
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: mqtt-duplicate-client-id
+        annotations:
+          summary: "MQTT clients of {{ $labels.cluster }} with the same client ID disconnect each other."
+          runbook_url: https://mq.example.org/runbooks/mqtt-duplicate-client-id/
       - alert: MqconsoleAuthenticationFailures
         expr: sum by (cluster) (rate(rabbitmq_auth_attempts_failed_total[1m])) > 1
         for: 30s

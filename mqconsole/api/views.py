@@ -117,6 +117,7 @@ class NodeDetail(ResponseSchema):
     unroutable_rate: float | None = Field(description="Messages per second that unexpectedly match no queue.")
     unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
     expired_queues: dict[str, int] = Field(description="Messages lost with queues that have just expired.")
+    session_takeovers: dict[str, int] = Field(description="Recent MQTT session takeovers, by client ID.")
 
 
 class NodeList(ResponseSchema):
@@ -269,6 +270,9 @@ class QueueDetail(ResponseSchema):
     confirm_latency: PercentilesDetail | None = Field(description="Seconds from publish to confirm.")
     message_size: PercentilesDetail | None = Field(description="Body size in bytes.")
     counts: dict[str, int] = Field(description="Message counters since the current leader was elected.")
+    dead_letter_reason: DiscardReason | None = Field(
+        description="The main reason for the latest dead letters."
+    )
     discarded: dict[str, int] = Field(
         description="Messages lost by reason, until a minute after the last loss."
     )
@@ -305,6 +309,12 @@ class DiagnosisDetail(ResponseSchema):
     is_fault: bool | None = Field(description="Whether the queue needs an operator if this lasts.")
     is_retried: bool = Field(description="In an alert: the queue's dead letters go to a delay queue.")
     discard_reason: DiscardReason | None
+    dead_letter_reason: DiscardReason | None = Field(
+        description="The main reason for the latest dead letters."
+    )
+    dead_letter_queues: list[str] = Field(
+        description="In an alert: the queues that receive the dead letters."
+    )
     ready: int | None
     consumers: int | None
     publish_rate: float | None

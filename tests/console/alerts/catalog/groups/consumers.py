@@ -8,7 +8,7 @@ from tests.console.alerts.catalog.entry import BROKERS, Entry, Expected
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases
 
 UNUSED: Final = phases(Load(publish=0, consumers=0))
-NO_DEAD_LETTER_RATE: Final = "RabbitMQ does not report dead letters by queue."
+NO_DEAD_LETTER_RATE: Final = "RabbitMQ's management API counts neither rejections nor dead letters by queue."
 STUCK: Final = Expected("queue-backlog", "Consumer worker-1 is stuck", "Restart it")
 GONE: Final = Expected("queue-backlog", "no consumers", "start it")
 
@@ -30,6 +30,12 @@ ENTRIES: Final = (
         "consumer-hung-without-prefetch", "A hung consumer receives every message, so none is ready.",
         "rabbitmq/rabbitmq-server#1367",
         [STUCK], work(Load(consumers=1, prefetch=0, task_s=1 / 60), (0, Load(consumers=1, prefetch=0, hung=1))),
+    ),
+    Entry(
+        "consumer-hung-on-first-task", "The workers of an idle queue hang on their first messages.",
+        "celery/celery#2077", [Expected("queue-backlog", "worker-1 is stuck", "a long task, restart it")],
+        [QueueSpec("work", lambda at: Load(publish=8 * (at == 0), consumers=2, prefetch=1, hung=2))],
+        brokers=["embedded"],
     ),
     Entry(
         "one-consumer-hung", "One consumer holds its messages while the others keep the queue empty.",
@@ -105,7 +111,7 @@ ENTRIES: Final = (
     Entry(
         "dead-letter-surge", "A faulty release rejects 90% of the messages into a dead letter queue.",
         "“rabbitmq-queue-and-dead-letter-troubleshooting”, skills.sh",
-        [Expected("dead-letters-arriving", "is dead-lettering", "[Rr]edrive")],
+        [Expected("dead-letters-arriving", "is dead-lettering.*reject.* failed", "[Rr]edrive")],
         [
             QueueSpec("work", phases(Load(), (0, Load(reject=0.9))), dead_letter_to="failed"),
             QueueSpec("failed", UNUSED),
@@ -128,6 +134,10 @@ ENTRIES: Final = (
     Entry(
         "publisher-stopped", "A scheduler stops publishing while its process stays alive.", "celery/celery#824",
         [Expected("queue-backlog", "publish", "publisher")], work(Load(), (0, Load(publish=0))),
-        gaps=dict.fromkeys(BROKERS, "It looks like the end of business hours. Add a rule on the publish rate."),
+        gaps=dict.fromkeys(
+            BROKERS,
+            "Its timeline is identical to that of the healthy `business-hours-traffic`, so no rule can report only "
+            "this one. Add a rule on the publish rate of a queue that must never be idle.",
+        ),
     ),
 )  # fmt: skip
