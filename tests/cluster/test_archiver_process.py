@@ -19,10 +19,10 @@ from brokers.backup_storage.archive.manifest_writer import verify_archive_identi
 from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import runner as archives
 from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.background import start_in_background, stop_in_background
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
+from brokers.features.backups.archive import runner as archives
 from brokers.features.backups.operations.restore_queue import RestoreQueue
 from brokers.framework.operations import runner
 from brokers.models import Archive

@@ -10,10 +10,10 @@ BODY_BYTES = 10 << 20
 
 
 def test_large_messages_cause_no_link_loss_or_redelivery(cluster: Cluster) -> None:
-    def count_lost_links() -> int:
+    def count_lost_connections() -> int:
         return sum(cluster.log_path(name).read_text().count("lost the connection") for name in cluster.names)
 
-    lost_in_earlier_tests = count_lost_links()
+    lost_in_earlier_tests = count_lost_connections()
     with channel_on(cluster, "node1") as channel:
         for queue in ("large", "small"):
             channel.queue_declare(queue, durable=True)
@@ -37,4 +37,4 @@ def test_large_messages_cause_no_link_loss_or_redelivery(cluster: Cluster) -> No
             if not bodies:
                 break
     traffic.finish().check()
-    assert count_lost_links() == lost_in_earlier_tests
+    assert count_lost_connections() == lost_in_earlier_tests

@@ -20,7 +20,7 @@ def test_report_counts_the_queues_that_the_damaged_topology_does_not_have(
         "ping": {},
         "verify_log": [[0, 0], [1, 1000], [2, 2000], [3, 0]],
         "survivors": {
-            "linked": [],
+            "connected": [],
             "damaged_records": 1,
             "nodes": {"node1": 1},
             "queues": [[1, "/", "orders"]],

@@ -224,10 +224,10 @@ def test_restore_emits_vhost_user_and_node_events() -> None:
         (b"", "Expecting value"),
         (b"\xff{}", "codec can't decode"),
         (b"[]", "not a snapshot"),
-        (b'{"format": 99}', "format 99; this release supports formats 15"),
-        (b'{"format": 10}', "format 10; this release supports formats 15"),
-        (b'{"format": 15}', "damaged metadata snapshot"),
-        (b'{"format": 15, "cluster": "", "next_group": 1, "next_node": 1, "vhosts": [1]}', "damaged"),
+        (b'{"format": 99}', "format 99; this release supports formats 16"),
+        (b'{"format": 10}', "format 10; this release supports formats 16"),
+        (b'{"format": 16}', "damaged metadata snapshot"),
+        (b'{"format": 16, "cluster": "", "next_group": 1, "next_node": 1, "vhosts": [1]}', "damaged"),
     ],
 )
 def test_unreadable_snapshot_is_rejected_and_changes_nothing(data: bytes, text: str) -> None:

@@ -38,7 +38,7 @@ def test_close_connection_is_forwarded_to_the_node_that_owns_the_connection() ->
         ClientsApi,
         metadata=SimpleNamespace(state=SimpleNamespace(nodes=nodes)),
         local=SimpleNamespace(me=nodes[1], boot=1),
-        peers=SimpleNamespace(links={2: None}),
+        peers=SimpleNamespace(connections={2: None}),
         calls=SimpleNamespace(call_node=ask),
     )
     asyncio.run(api.do_close_connection(CloseConnection(f"{2:016x}-7")))

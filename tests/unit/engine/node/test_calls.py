@@ -46,7 +46,7 @@ def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.RpcDispatcher:
         sent.append(json.loads(parts[0]))
         return True
 
-    peers = SimpleNamespace(links={2: None}, send=send, flush=lambda: None)
+    peers = SimpleNamespace(connections={2: None}, send=send, flush=lambda: None)
     return assemble(
         rpc.RpcDispatcher,
         metadata=Metadata(),

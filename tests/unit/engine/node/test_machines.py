@@ -141,7 +141,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
             ),
             me=me,
         ),
-        credentials=SimpleNamespace(connections=object()),
+        credentials=SimpleNamespace(tls=object()),
         scheduler=scheduler,
         calls=SimpleNamespace(call_node=ask),
         metadata=Metadata(),
@@ -278,7 +278,7 @@ def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disc
     machines = machines_with(
         local=SimpleNamespace(config=config, me=me),
         peers=peers,
-        credentials=SimpleNamespace(connections=None),
+        credentials=SimpleNamespace(tls=None),
         directory=SimpleNamespace(live_nodes=lambda: [me.id, *connections]),
         metadata=metadata,
         replication=SimpleNamespace(

@@ -160,7 +160,7 @@ def test_entries_held_by_a_replay_are_retained_until_its_lease_expires() -> None
         RpcDispatcher,
         metadata=Metadata(),
         local=SimpleNamespace(me=SimpleNamespace(id=1), boot=1),
-        peers=SimpleNamespace(links={}),
+        peers=SimpleNamespace(connections={}),
     )
     calls.methods = assemble(
         RetentionLeaseApi, scheduler=SimpleNamespace(now=lambda: 1000.0), queues=queues

@@ -55,7 +55,7 @@ def surplus_with(
             leader_of=lambda group: LEADER if group in by_group else 0,
             has_outdated_settings=lambda group: False,
         ),
-        peers=SimpleNamespace(links={LEADER: None, OTHER: None}),
+        peers=SimpleNamespace(connections={LEADER: None, OTHER: None}),
         directory=SimpleNamespace(queue_name=str),
         replica_store=SimpleNamespace(drop_replica=groups.pop),
         calls=SimpleNamespace(call_node=ask),
