@@ -32,6 +32,7 @@ from brokers.utils.authorization import (
     EXPORT,
     READ,
     UNMASK,
+    VIEW_OPERATIONS,
     Access,
     AccessDenied,
     Principal,
@@ -148,6 +149,7 @@ class ClusterQuerySet(models.QuerySet["Cluster"]):
             cluster.scope = principal.scope(permission, cluster.slug)
             cluster.read_scope = principal.scope(READ, cluster.slug)
             cluster.export_scope = principal.scope(EXPORT, cluster.slug)
+            cluster.operation_scope = principal.scope(VIEW_OPERATIONS, cluster.slug)
             cluster.masking = Masking.load(principal.scope(UNMASK, cluster.slug))
         return [cluster for cluster in clusters if cluster.scope.patterns]
 
@@ -181,6 +183,8 @@ class Cluster(models.Model):
     read_scope: Scope = WHOLE_CLUSTER
     """The queues whose messages the principal may read."""
     export_scope: Scope = WHOLE_CLUSTER
+    operation_scope: Scope = WHOLE_CLUSTER
+    """The queues whose operations the principal may see."""
     masking: Masking = Masking()
     principal: Principal | None = None
     """The user that ``accessible_to`` loaded this row for. None stands for the console itself."""

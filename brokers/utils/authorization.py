@@ -20,6 +20,8 @@ from brokers.utils.permission_scope import WHOLE_CLUSTER, Scope
 
 VIEW: Final = "brokers.view_cluster"
 """The permission to see queues, topology and metrics, but no message contents."""
+VIEW_OPERATIONS: Final = "brokers.view_operation"
+"""The permission to see operations, with their authors and reasons."""
 READ: Final = "brokers.read_messages"
 """The permission to see message bodies, properties and headers, or to copy them to another place."""
 UNMASK: Final = "brokers.unmask_messages"

@@ -111,6 +111,7 @@ class Hub:
             cluster.scope,
             cluster.read_scope,
             cluster.export_scope,
+            cluster.operation_scope,
             cluster.masking,
         )
         with self._lock:

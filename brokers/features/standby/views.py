@@ -52,7 +52,7 @@ class StandbyPage(PollingPage):
             return {**result, "site": None}
         nodes = list(state.nodes.values())
         operations = visible_operations(self.cluster)
-        rejoins = operations.filter(kind=Rejoin.name, state=Operation.State.DONE)
+        rejoins = self.cluster.operations.filter(kind=Rejoin.name, state=Operation.State.DONE)
         return {
             **result,
             "site": status,

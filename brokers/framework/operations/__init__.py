@@ -48,16 +48,26 @@ MAX_SCANNED_OPERATIONS: Final = 2000
 
 
 def visible_operations(cluster: Cluster, *conditions: Q) -> QuerySet[Operation]:
-    """Return the operations that involve only queues in the user's scope (``cluster.scope``), newest first."""
+    """Return the operations that the user may see, newest first.
+
+    All their queues must be in the scope of both the page's permission and the permission to view operations.
+    """
     operations = cluster.operations.filter(*conditions)
-    if cluster.scope.is_whole_cluster:
+    scopes = {cluster.scope, cluster.operation_scope}
+    if all(scope.is_whole_cluster for scope in scopes):
         return operations
+    if not cluster.operation_scope.patterns:
+        return operations.none()
     on_queues = [name for name, kind in OPERATION_TYPES.items() if SELECTED_QUEUES in kind.access.writes]
     newest = operations.filter(kind__in=on_queues).only("cluster", "kind", "params")[:MAX_SCANNED_OPERATIONS]
     visible = [
         operation.pk
         for operation in newest
-        if all(covers(cluster.scope, resource) for _permission, resource in requirements_of(operation))
+        if all(
+            covers(scope, resource)
+            for _permission, resource in requirements_of(operation)
+            for scope in scopes
+        )
     ]
     return operations.filter(pk__in=visible)
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 import pytest
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, Permission
 from django.core.exceptions import PermissionDenied
 from django.http import Http404
 from django.test import Client
@@ -136,6 +136,31 @@ def test_api_does_not_reveal_other_queues(limited_user: User) -> None:
     listing = client.get("/api/v1/clusters/local/queues").json()
     assert [item["name"] for item in listing["queues"]] == [OWN_QUEUE]
     assert client.get("/api/v1/clusters/local/nodes").status_code == 403
+
+
+@pytest.mark.parametrize("has_limited_role", [False, True])
+def test_operations_require_their_own_permission(
+    row: Cluster, fake: FakeCluster, create_user: Callable[[str], User], has_limited_role: bool
+) -> None:
+    fake.put(queue(OTHER_QUEUE))
+    user = create_user("viewer")
+    permission = Permission.objects.get(codename="view_operation")
+    user.groups.get().permissions.remove(permission)
+    if has_limited_role:
+        role = user.groups.create(name="shop")
+        role.permissions.add(permission)
+        RoleLimit.objects.create(role=role, queues="shop-*")
+    params = {"vhost": "/", "name": OTHER_QUEUE, "node": "x", "backup": OTHER_QUEUE}
+    for pk, kind in enumerate(("failover", "restore"), OTHER_PK):
+        Operation.objects.create(
+            pk=pk, cluster=row, kind=kind, target="secret-target", reason="secret-reason", params=params
+        )
+    _, key = ApiToken.issue(user, "deploy", "read", timezone.now() + timedelta(days=1))
+    client = Client(headers={"Authorization": f"Bearer {key}"})
+    client.force_login(user)
+    for path, _ in all_urls(OTHER_QUEUE):
+        response = client.get(path)
+        assert b"secret-" not in (b"".join(response) if response.streaming else response.content), path
 
 
 @pytest.mark.parametrize("name", OPERATION_TYPES)

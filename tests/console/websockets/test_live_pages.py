@@ -494,7 +494,16 @@ def test_the_pages_of_one_user_do_not_delay_other_users(
     monkeypatch.setattr("time.thread_time", lambda: len(rendered))
     renderers = [Renderer(queue_page(row, f"quiet{number}")) for number in range(4)]
     for user_id, renderer in zip((1, 1, 1, 2), renderers, strict=True):
-        key = (row.pk, renderer.page.url, Locale(), row.scope, row.read_scope, row.export_scope, row.masking)
+        key = (
+            row.pk,
+            renderer.page.url,
+            Locale(),
+            row.scope,
+            row.read_scope,
+            row.export_scope,
+            row.operation_scope,
+            row.masking,
+        )
         hub._views[key] = View(key, renderer, {Subscription(print, user_id)})
     for _ in range(3):
         hub._render()
@@ -526,7 +535,16 @@ def test_no_page_starves_under_continuous_ticks(row: Cluster) -> None:
     for number in range(20):
         page = queue_page(row, f"quiet{number}")
         view = View(
-            (row.pk, page.url, Locale(), row.scope, row.read_scope, row.export_scope, row.masking),
+            (
+                row.pk,
+                page.url,
+                Locale(),
+                row.scope,
+                row.read_scope,
+                row.export_scope,
+                row.operation_scope,
+                row.masking,
+            ),
             Renderer(page),
         )
         hub._views[view.key] = view

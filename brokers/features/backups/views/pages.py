@@ -30,6 +30,7 @@ from brokers.features.readiness.locations import store_warning
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
+from brokers.framework.operations import visible_operations
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import cleaned_data
@@ -106,7 +107,7 @@ class BackupPage(Page):
         name = self.names["name"]
         backup = self.cluster.backups.select_related("operation").filter(name=name).first()
         queues = list(backup.queues.defer("runs", "parts")[: MAX_QUEUES_SHOWN + 1]) if backup else []
-        related_operations = self.cluster.operations.filter(
+        related_operations = visible_operations(self.cluster).filter(
             kind__in=(Restore.name, VerifyBackup.name), params__backup=name
         )
         return {

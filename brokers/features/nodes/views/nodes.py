@@ -30,6 +30,7 @@ from brokers.framework.live import placement
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.problems import damage_problems, health_problems
 from brokers.framework.live.state import Delta, State
+from brokers.framework.operations import visible_operations
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.parameter_forms import Input
@@ -86,7 +87,7 @@ class NodePage(Page):
         name = self.names["node"]
         node = state.nodes.get(name)
         distribution = placement.leader_distribution(state)
-        operations = self.cluster.operations.select_related("created_by").filter(params__node=name)
+        operations = visible_operations(self.cluster).select_related("created_by").filter(params__node=name)
         return {
             **_owners_context([node] if node else []),
             "node": node,
