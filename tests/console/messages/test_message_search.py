@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from html import unescape
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.test import Client
@@ -50,9 +51,12 @@ class InterleavedHistory(FakeRetained):
         count = len(PUBLISH_TIMES.get(queue[1], ()))
         end = count if options["before"] is None else options["before"]
         first = max(0, end - 2)
-        return History(0, count, first, end, [self.message(queue, n, 0) for n in range(first, end)])
+        return History(0, count, first, end, [self._message(queue, n) for n in range(first, end)])
 
     def message(self, queue: QueueKey, position: int, max_bytes: int) -> Message:
+        return self._message(queue, position)
+
+    def _message(self, queue: QueueKey, position: int) -> Message:
         return retained_message(
             position, at=PUBLISH_TIMES[queue[1]][position], payload=f"id-{queue[1]}{position}"
         )
@@ -87,17 +91,51 @@ def test_results_are_newest_first_across_queues_requests_and_pages(
     monkeypatch.setattr(searchable_cluster, "retained", InterleavedHistory)
     monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", budget_s)
     monkeypatch.setattr(search, "BATCH_SIZE", page_size)
-    ids: list[str] = []
+    monkeypatch.setattr(InterleavedHistory, "message", lambda *_args: pytest.fail("a match was read again"))
+    table: dict[str, str] = {}  # The message of each row ID, in the order in which htmx leaves the rows.
     urls = [f"{SEARCH_URL}?search=id"]
     while urls:
         html = viewer.get(unescape(urls[0]), headers={"HX-Request": "true"}).content.decode()
-        ids += dict.fromkeys(re.findall(r"id-([abc]\d)", html))
-        assert ("Show older messages" in html) == ("id-" in html and "id-a0" not in html)
+        for row_id, content in re.findall(r'<tr id="(hit-[^"]+)"(.*?)</tr>', html, re.DOTALL):
+            if "hx-preserve" in content:
+                table[row_id] = table.pop(row_id)
+            elif 'hx-swap-oob="delete"' in content:
+                del table[row_id]
+            else:
+                assert row_id not in table
+                table[row_id] = re.findall(r"id-([abc]\d)", content)[0]
+        assert table, "the first response already has rows"
         urls = re.findall(r'<tr hx-get="([^"]+)"', html)
+    ids = list(table.values())
     assert " ".join(ids[:11]) == "b8 b7 b6 b5 b4 b3 c4 c3 a7 c2 c1"
     assert " ".join(sorted(ids[11:18])) == "a2 a3 a4 a5 a6 b1 b2"
     assert " ".join(ids[18:]) == "a1 c0 b0 a0"
     assert "<html" not in html or page_size == 50
+
+
+def test_older_messages_are_searched_from_the_last_listed_match(
+    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history = Mock(wraps=InterleavedHistory())
+    monkeypatch.setattr(searchable_cluster, "retained", lambda: history)
+    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", 60)
+    monkeypatch.setattr(search, "BATCH_SIZE", 3)
+    (url,) = re.findall(r'<tr hx-get="([^"]+)"', viewer.get(f"{SEARCH_URL}?search=id").content.decode())
+    history.reset_mock()
+    viewer.get(unescape(url), headers={"HX-Request": "true"})
+    assert next(call.kwargs["before"] for call in history.page.mock_calls if call.args[0][1] == "b") == 6
+
+
+def test_a_search_without_javascript_repeats_the_earlier_rows(
+    viewer: Client, searchable_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(searchable_cluster, "retained", InterleavedHistory)
+    monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", 0)
+    urls = [f"{SEARCH_URL}?search=id"]
+    while urls:
+        html = viewer.get(unescape(urls[0])).content.decode()
+        urls = re.findall(r'<tr hx-get="([^"]+)"', html)
+    assert len(set(re.findall(r"id-[abc]\d", html))) == sum(map(len, PUBLISH_TIMES.values()))
 
 
 def test_an_invalid_link_is_reported(viewer: Client, searchable_cluster: FakeCluster) -> None:

@@ -333,6 +333,8 @@ class HistoryApi(ManagementApi):
                 at = positions[count]
             return positions[:count], first, at
         end = at = high if before is None else min(high, before)
+        # A chunk is searched completely, although only its newest matches are needed if most messages match.
+        chunk = max(1, count)
         while (
             at > low
             and len(positions) < count
@@ -445,7 +447,9 @@ def _next_chunk(chunk: int, since: float) -> tuple[int, float]:
     if now - since < SEARCH_TIME_LIMIT_S / 16:
         return min(4 * chunk, MAX_CHUNK_MESSAGES), now
     return (
-        chunk if now - since < SEARCH_TIME_LIMIT_S / 4 else max(INITIAL_CHUNK_MESSAGES // 4, chunk // 4)
+        chunk
+        if now - since < SEARCH_TIME_LIMIT_S / 4
+        else max(min(chunk, INITIAL_CHUNK_MESSAGES // 4), chunk // 4)
     ), now
 
 

@@ -96,8 +96,7 @@ class SearchView(ClusterView):
                 _("Exchanges"),
                 [self._exchange(exchange) for exchange in self._matching_exchanges(state, terms)],
             )
-        if self.request.user.has_perm("brokers.view_operation"):
-            yield _("Operations"), self._operations(terms)
+        yield _("Operations"), self._operations(terms)
         yield _("Messages"), self._messages()
 
     def _sections(self, terms: list[str]) -> list[SearchResult]:
@@ -259,6 +258,10 @@ SEARCH_TIME_BUDGET_S: Final = 1.0
 """The search time per request. The page shows the progress and requests the rest."""
 BATCH_SIZE: Final = 50
 """The number of messages per page. The user can ask for more."""
+PROBE_SIZE: Final = 8
+"""The number of matches first requested from a queue once the page is full, because few of them will be newer."""
+MAX_BOOKMARKS: Final = 20
+"""The number of queues for which a link has the oldest listed match. Other queues are searched from their end."""
 MAX_NAMED_QUEUES: Final = 10
 PAGE_TEMPLATE: Final = "clusters/search/messages.html"
 
@@ -272,6 +275,11 @@ class Hit(NamedTuple):
 
     def __str__(self) -> str:
         return ".".join(map(str, self))
+
+    @property
+    def row_id(self) -> str:
+        """The HTML ID of the message's table row."""
+        return f"hit-{self.at_ms}-{self.queue_id}-{self.position}"
 
     @classmethod
     def parse_all(cls, form: QueryDict, name: str) -> list[Self]:
@@ -302,7 +310,8 @@ class MessageSearchView(ClusterView):
         form = request.GET
         context: dict[str, Any] = {"cluster": self.cluster, "search": form.get("search", "").strip()}
         try:
-            text, hits = parse_search(form), Hit.parse_all(form, "hit")
+            text = parse_search(form)
+            hits, bookmarks = Hit.parse_all(form, "hit"), Hit.parse_all(form, "bookmark")
             below, resume = (min(Hit.parse_all(form, name), default=NEWEST) for name in ("below", "resume"))
         except ValueError as error:
             return render(request, PAGE_TEMPLATE, context | {"error_message": str(error)}, status=400)
@@ -311,14 +320,19 @@ class MessageSearchView(ClusterView):
                 queues, without_history = self._queues()
             except ClusterError as error:
                 return render(request, PAGE_TEMPLATE, context | {"error_message": str(error)}, status=503)
-            context |= self._search(text, queues, hits, below, resume)
+            context |= self._search(text, queues, hits, below, resume, bookmarks)
             context["searches_histories"] = self.cluster.adapter().histories() is not None
             context["without_history"] = len(without_history)
             context["without_history_names"] = [
                 queue_name(*key) for key in without_history[:MAX_NAMED_QUEUES]
             ]
-        template = "clusters/search/_messages.html" if "name" in form and self.in_dialog else PAGE_TEMPLATE
+        template = "clusters/search/_messages.html" if self._is_continuation else PAGE_TEMPLATE
         return render(request, template, context)
+
+    @property
+    def _is_continuation(self) -> bool:
+        """Whether the response updates a table that has the rows of the earlier responses."""
+        return "name" in self.request.GET and self.in_dialog
 
     def audit_message_access(self) -> None:
         if self.request.GET.get("search", "").strip():
@@ -345,30 +359,39 @@ class MessageSearchView(ClusterView):
         ]
 
     def _search(
-        self, text: str, queues: list[QueueKey], hits: list[Hit], below: Hit, resume: Hit
+        self,
+        text: str,
+        queues: list[QueueKey],
+        hits: list[Hit],
+        below: Hit,
+        resume: Hit,
+        bookmarks: list[Hit],
     ) -> dict[str, Any]:
         """Search for the newest matches that sort before ``below``, and return the template context.
 
-        Any queue can have the newest match, so rows are returned only after the last queue. Until then, each
-        request passes the best ``hits`` to the next, with the queue and the point at which to ``resume``.
+        Any queue can have the newest match, so each request passes the best ``hits`` to the next, with the queue
+        and the point at which to ``resume``. The browser keeps the rows of those hits, and each response inserts
+        its own rows among them. ``bookmarks`` let the search skip the matches of earlier pages.
         """
         form, retained = self.request.GET, self.cluster.adapter().retained()
         at = bisect_left(queues, (form.get("vhost", ""), form.get("name", "")))
         deadline = monotonic() + SEARCH_TIME_BUDGET_S
+        shown = set(hits[:BATCH_SIZE] if self._is_continuation else ())
         messages: dict[Hit, Message] = {}
         errors: list[str] = []
         gaps: dict[QueueKey, Counter[str]] = defaultdict(Counter)
+        starts = {hit.queue_id: hit for hit in bookmarks}
         while at < len(queues):
             key, queue_id = queues[at], _queue_id(queues[at])
-            at_ms, before = (
-                (resume.at_ms, resume.position) if resume.queue_id == queue_id else (NEWEST.at_ms, None)
-            )
+            is_resumed = resume.queue_id == queue_id
+            start = resume if is_resumed else starts.get(queue_id)
+            at_ms, before = (start.at_ms, start.position) if start else (NEWEST.at_ms, None)
             try:
                 page = retained.page(
                     key,
                     first=None,
                     at=None,
-                    count=BATCH_SIZE + 1,
+                    count=PROBE_SIZE if len(hits) > BATCH_SIZE and not is_resumed else BATCH_SIZE + 1,
                     before=before,
                     outcome=OutcomeFilter(search=text),
                 )
@@ -396,7 +419,8 @@ class MessageSearchView(ClusterView):
                 break
         for key, counts in gaps.items():
             errors += [f"{queue_name(*key)}: {sentence}" for sentence in describe_search_gaps(counts)]
-        rows: list[dict[str, Any]] = []
+        page_hits = hits[:BATCH_SIZE]
+        rows = self._rows(queues, [hit for hit in page_hits if hit not in shown], messages, errors)
         params: dict[str, Any] = {}
         if at < len(queues):
             params = {
@@ -406,14 +430,16 @@ class MessageSearchView(ClusterView):
                 "resume": str(resume),
             }
             params["hit"] = list(map(str, hits))
-        else:
-            rows = self._rows(queues, hits[:BATCH_SIZE], messages, errors)
-            if len(hits) > BATCH_SIZE:
-                params = {"name": "", "below": str(hits[BATCH_SIZE - 1])}
+        elif len(hits) > BATCH_SIZE:
+            params = {"name": "", "below": str(hits[BATCH_SIZE - 1])}
+            starts |= {hit.queue_id: hit for hit in page_hits}
+        if params:
+            params["bookmark"] = list(map(str, sorted(starts.values())[:MAX_BOOKMARKS]))
         is_incomplete = "incomplete" in form or bool(errors)
         common = {"search": text, "incomplete": "1"} if is_incomplete else {"search": text}
         return {
-            "rows": rows,
+            "rows": [(hit.row_id, rows.get(hit)) for hit in page_hits if hit in rows or hit in shown],
+            "displaced_row_ids": [hit.row_id for hit in shown.difference(page_hits)],
             "search_errors": errors,
             "is_incomplete": is_incomplete,
             "next_query": urlencode(common | params, doseq=True) if params else "",
@@ -423,8 +449,8 @@ class MessageSearchView(ClusterView):
 
     def _rows(
         self, queues: list[QueueKey], hits: list[Hit], messages: dict[Hit, Message], errors: list[str]
-    ) -> list[dict[str, Any]]:
-        """Return the table rows of ``hits``. Those that an earlier request found are read again."""
+    ) -> dict[Hit, dict[str, Any]]:
+        """Return the table rows of ``hits``. Without JavaScript, those of earlier requests are read again."""
         retained, keys = self.cluster.adapter().retained(), {_queue_id(key): key for key in queues}
         by_queue: dict[QueueKey, dict[Hit, Message]] = defaultdict(dict)
         for hit in hits:
@@ -439,4 +465,4 @@ class MessageSearchView(ClusterView):
             fields = {"vhost": key[0], "name": key[1], "queue": queue_name(*key)}
             for hit, row in zip(matches, with_previews(list(matches.values()), key[1]), strict=True):
                 rows[hit] = {**row, **fields, "outcome_summary": outcome_summary(row)}
-        return [rows[hit] for hit in hits if hit in rows]
+        return rows
