@@ -22,6 +22,7 @@ from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
 from tests.console.messages.test_replay import XSS_PAYLOAD, FakeRetained, retained_message
 
 SEARCH_URL = "/clusters/local/search/messages/"
+NEXT_REQUEST = r'hx-get="(/clusters/local/search/messages/[^"]+)"'
 
 
 class SearchableHistory(FakeRetained):
@@ -105,7 +106,7 @@ def test_results_are_newest_first_across_queues_requests_and_pages(
                 assert row_id not in table
                 table[row_id] = re.findall(r"id-([abc]\d)", content)[0]
         assert table, "the first response already has rows"
-        urls = re.findall(r'<tr hx-get="([^"]+)"', html)
+        urls = re.findall(NEXT_REQUEST, html)
     ids = list(table.values())
     assert " ".join(ids[:11]) == "b8 b7 b6 b5 b4 b3 c4 c3 a7 c2 c1"
     assert " ".join(sorted(ids[11:18])) == "a2 a3 a4 a5 a6 b1 b2"
@@ -120,7 +121,7 @@ def test_older_messages_are_searched_from_the_last_listed_match(
     monkeypatch.setattr(searchable_cluster, "retained", lambda: history)
     monkeypatch.setattr(search, "SEARCH_TIME_BUDGET_S", 60)
     monkeypatch.setattr(search, "BATCH_SIZE", 3)
-    (url,) = re.findall(r'<tr hx-get="([^"]+)"', viewer.get(f"{SEARCH_URL}?search=id").content.decode())
+    (url,) = re.findall(NEXT_REQUEST, viewer.get(f"{SEARCH_URL}?search=id").content.decode())
     history.reset_mock()
     viewer.get(unescape(url), headers={"HX-Request": "true"})
     assert next(call.kwargs["before"] for call in history.page.mock_calls if call.args[0][1] == "b") == 6
@@ -134,7 +135,7 @@ def test_a_search_without_javascript_repeats_the_earlier_rows(
     urls = [f"{SEARCH_URL}?search=id"]
     while urls:
         html = viewer.get(unescape(urls[0])).content.decode()
-        urls = re.findall(r'<tr hx-get="([^"]+)"', html)
+        urls = re.findall(NEXT_REQUEST, html)
     assert len(set(re.findall(r"id-[abc]\d", html))) == sum(map(len, PUBLISH_TIMES.values()))
 
 

@@ -21,6 +21,7 @@ from brokers.embedded.engine.control.message_outcomes import OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message, TimelineBucket
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, not_found
 from brokers.embedded.engine.core.messages.search import MessageSearch
+from brokers.embedded.engine.core.messages.searchable_body import needs_decoding
 from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.queue.entries import EntryLost, EntryMessages, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
@@ -44,6 +45,8 @@ stop and resume from that position.
 """
 MAX_ENTRY_SEARCH_S = 0.25
 """One log entry can hold thousands of compressed bodies. After this time its search resumes in another step."""
+MAX_INLINE_SEARCH_BYTES = 2048
+"""Searching a log entry of this size takes less time than switching to a thread and back."""
 
 
 class LogPrefilter:
@@ -217,9 +220,20 @@ class HistoryScan:
             return matches
 
         # Parsing many or large bodies would block the event loop for too long.
-        matches = await asyncio.to_thread(find_matches_timed) if self._filter.is_expensive else find_matches()
+        needs_thread = self._filter.is_expensive and (
+            bool(self._filter.routing_key) or not _is_small_and_plain(messages, first - base, end - base)
+        )
+        matches = await asyncio.to_thread(find_matches_timed) if needs_thread else find_matches()
         self.position = end
         return matches
+
+
+def _is_small_and_plain(messages: EntryMessages, first: int, end: int) -> bool:
+    """Return whether the messages at offsets [first, end) of a log entry can be searched on the event loop."""
+    ends, data = messages.view(first, end)
+    return len(data) <= MAX_INLINE_SEARCH_BYTES and not any(
+        needs_decoding(header, body) for _route, header, body in split_messages(ends, bytes(data))
+    )
 
 
 MAX_PAGE_SIZE = 500

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from unittest.mock import Mock
 
 import pytest
 
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.queue import retention
+from brokers.embedded.engine.management import history
 from brokers.embedded.engine.management.browse import BrowseSelection, scan
 from brokers.embedded.engine.management.history import HistoryScan
 from tests.unit.engine.session.test_compactor import BODY_BYTES, Queue, Replica
@@ -86,3 +88,23 @@ def test_history_search_finds_retained_messages_during_compaction(queue: Queue) 
         return [message.position async for entry in walk.entries() for message in entry]
 
     assert asyncio.run(run_search()) == list(queue.bodies)
+
+
+@pytest.mark.parametrize(("is_small", "is_compressed"), [(True, False), (False, False), (True, True)])
+def test_only_small_plain_entries_are_searched_on_the_event_loop(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch, is_small: bool, is_compressed: bool
+) -> None:
+    to_thread = Mock(wraps=asyncio.to_thread)
+    monkeypatch.setattr(asyncio, "to_thread", to_thread)
+    monkeypatch.setattr(history, "MAX_INLINE_SEARCH_BYTES", 2 * BODY_BYTES + 1000 if is_small else 1)
+    monkeypatch.setattr(history, "needs_decoding", lambda _header, _body: is_compressed)
+
+    async def run_search() -> list[int]:
+        walk = HistoryScan(
+            with_search_hook(queue.replicas[0], lambda: None), 7, 8, HistoryFilter(search=SEARCH)
+        )
+        return [message.position async for entry in walk.entries() for message in entry]
+
+    assert asyncio.run(run_search()) == [7]
+    prefilter_calls = 1
+    assert to_thread.call_count == prefilter_calls + (is_compressed or not is_small)
