@@ -54,7 +54,7 @@ class Subscription:
     """The socket is new or has missed updates, so its next message must be the full page."""
 
 
-ViewKey = tuple[int, str, Locale, Scope, Scope, Scope, Masking]
+ViewKey = tuple[int, str, Locale, Scope, Scope, Scope, Scope, Masking]
 """The cluster ID, URL, locale, scopes (view, read, export) and masking. Equal keys share a view."""
 
 
