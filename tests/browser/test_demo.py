@@ -108,7 +108,9 @@ def test_the_first_five_suggested_steps(stack: Stack, overview: Page) -> None:
         return page.get_by_role("row", name="dead-lettered").count() == 1
 
     stack.cluster.wait_for(is_dead_lettered, "the featured order's email is dead-lettered")
-    expect(page.get_by_role("row", name="mailer").filter(has_text="rejected")).to_have_count(3)
+    attempts = page.get_by_role("row", name="mailer")
+    expect(attempts).to_have_count(3)
+    expect(attempts.filter(has_text="rejected")).to_have_count(1)
 
     page.goto(stack.url)
     page.get_by_role("link", name="Show dead letters").click()

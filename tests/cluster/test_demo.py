@@ -91,7 +91,7 @@ def test_consumers_survive_malformed_messages(adapter: Adapter) -> None:
     client = traffic.connect(adapter, "test")
     client.enable_confirms()
     for body in bodies:
-        assert client.send(shop.FINAL_EMAILS, body, 60.0) == "confirmed"
+        assert client.send(shop.EMAILS, body, 60.0) == "confirmed"
     client.close()
 
     def count_rejected() -> int:

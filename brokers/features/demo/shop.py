@@ -4,8 +4,7 @@
 
     checkout -> orders -> order-service -+-> payments -> payments-worker-1, -2 -> shipping -> warehouse
                                          +-> emails -> mailer -> emails.retry (delayed) -> emails
-                                                                                        -> emails.final
-    emails.final -> final-mailer -> emails.dead
+                                                              -> emails.dead
     deployments -> deployer, which breaks the warehouse for a while
 
 Apart from a bad deployment, the content and the outcome of an order depend only on its number, so
@@ -47,7 +46,6 @@ SHIPPING: Final = "shipping"
 DEAD_SHIPMENTS: Final = "shipping.dead"
 DEPLOYMENTS: Final = "deployments"
 EMAILS: Final = "emails"
-FINAL_EMAILS: Final = "emails.final"
 DEAD_EMAILS: Final = "emails.dead"
 INVOICES: Final = "invoices"
 
@@ -91,10 +89,8 @@ QUEUES: Final = {
     ORDERS: _Queue({EXCHANGE: "order.*"}),
     PAYMENTS: _Queue({EXCHANGE: "payment.requested"}),
     SHIPPING: _Queue({EXCHANGE: "payment.captured"}),
-    # The mailer rejects every failed attempt, so only the queue of the last attempt may dead-letter.
-    EMAILS: _Queue({EXCHANGE: "email.*", RETRY_EXCHANGE: "email.confirmation"}),
-    FINAL_EMAILS: _Queue(
-        {RETRY_EXCHANGE: "email.final"},
+    EMAILS: _Queue(
+        {EXCHANGE: "email.*", RETRY_EXCHANGE: "email.confirmation"},
         {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": DEAD_EMAILS},
     ),
     DEAD_EMAILS: _Queue(),
@@ -154,7 +150,6 @@ def running(connect: Connect, first_order: int = SEEDED_ORDERS.stop) -> Iterator
         "payments-worker-1": consumer(PAYMENTS, _capture_payment, 0.25),
         "payments-worker-2": consumer(PAYMENTS, _capture_payment, 55.0),
         "mailer": consumer(EMAILS, _send_email, 0.005),
-        "final-mailer": consumer(FINAL_EMAILS, _send_email, 0.005),
         "warehouse": consumer(SHIPPING, warehouse.ship, 0.05),
         "deployer": consumer(DEPLOYMENTS, warehouse.deploy_bad_release, 0.0),
     }
@@ -238,7 +233,7 @@ def _capture_payment(client: AmqpClient, message: DeliveredMessage) -> bool:
 
 
 def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
-    """Send an email. Reject a failed attempt, after scheduling a retry that records the exception."""
+    """Send an email. After a failure, schedule a retry that records the exception, or reject the last attempt."""
     email = json.loads(message.body)
     headers = message.headers
     error = _email_error(operator.index(email["order"]))
@@ -249,9 +244,8 @@ def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
     if not isinstance(retries, int) or retries not in range(len(RETRY_DELAYS_MS)):
         return False
     retry_headers = {"x-exception": error, "x-retries": retries + 1, "x-delay": RETRY_DELAYS_MS[retries]}
-    key = "email.final" if retries + 1 == len(RETRY_DELAYS_MS) else "email.confirmation"
-    client.publish_json(RETRY_EXCHANGE, key, email, retry_headers)
-    return False
+    client.publish_json(RETRY_EXCHANGE, "email.confirmation", email, retry_headers)
+    return True
 
 
 def _email_error(order: int) -> str:
