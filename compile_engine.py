@@ -31,8 +31,9 @@ MODULES: Final = {
     "core/routing": "router tables topic traffic",
     "core/queue_protocol": (
         "attachments codec deliveries expiry_and_limits leader proxy proxy_consumers proxy_publishes"
-        " proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements standby_leader"
+        " proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements"
     ),
+    "core/standby": "leader",
     "node": "clocks scheduler",
     "node/cluster": "applier peer_dispatcher peers replication sync_waiter",
     "node/listeners": "counters publish_router",

@@ -59,12 +59,12 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "MAX_DROPS_PER_ITERATION": (16_384, 2),
     },
     "node.queues.forwarder": {"MAX_IN_FLIGHT_BYTES": (8192 * KIB, 16 * KIB)},
-    "core.queue_protocol.copies": {
+    "core.mqtt.copies": {
         "MAX_COPIES_PER_STEP": (1024, 1, 3),
         "MAX_UNCOMMITTED_BYTES": (4096 * KIB, 1, 4 * KIB),
         "MAX_CACHED_RECIPIENTS": (16_384, 0),
     },
-    "core.queue.recipients": {"MAX_STEP_MESSAGES": (1024, 1, 3)},
+    "core.mqtt.recipients": {"MAX_STEP_MESSAGES": (1024, 1, 3)},
     "core.mqtt.client": {"MAX_FILTERS_PER_CHANGE": (64, 1)},
     "core.mqtt.deliveries": {"SESSION_PACKET_IDS": (0x7FFF, 3, 7, 31)},
     "node.mqtt.sessions": {"MAX_COMMAND_WEIGHT": (256, 1, 3)},
@@ -77,7 +77,7 @@ THRESHOLDS: dict[str, dict[str, tuple[float, ...]]] = {
         "SWEEP_INTERVAL_S": (2.0, 0.5),
         "STEP_S": (0.005, 0.0001),
     },
-    "core.queue.standby_entries": {"MAX_DEFERRED_BATCHES": (8, 1, 2)},
+    "core.queue.source_entries": {"MAX_DEFERRED_BATCHES": (8, 1, 2)},
     "management.confirmed_reads": {"ITEMS_PER_TURN": (250, 1, 3)},
     "standby.base_snapshot": {
         "MAX_CHUNK_BYTES": (2048 * KIB, 4 * KIB),
@@ -105,13 +105,16 @@ The first value is the usual one. Many are scaled down, so that rare events occu
 SETTINGS_CONSTANTS = {"LogSettings": "LOG_SETTINGS", "Settings": "RAFT_SETTINGS"}
 USUAL_VALUE_SHARE = 0.3
 SEED_NAMES = {
+    "core.mqtt.copies": "core.session.copies",
+    "core.mqtt.recipients": "core.queue.recipients",
+    "core.queue.source_entries": "core.queue.standby_entries",
     "core.queue_protocol.proxy_publishes": "core.session.link",
     "core.queue_protocol.proxy_settlements": "core.session.link",
     "management.log_source": "management.standby.source",
     "management.confirmed_reads": "management.standby.base",
     **{
         f"core.queue_protocol.{name}": f"core.session.{name}"
-        for name in ("compactor", "settlements", "expiry_and_limits", "copies")
+        for name in ("compactor", "settlements", "expiry_and_limits")
     },
     **{
         f"standby.{name}": f"management.standby.{name}"

@@ -19,13 +19,14 @@ from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDe
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, conflict, not_found
 from brokers.embedded.engine.core.amqp.properties import decode_selected_headers
 from brokers.embedded.engine.core.amqp.routes import join_route
+from brokers.embedded.engine.core.extensions import encode_recipient
 from brokers.embedded.engine.core.metadata.changes.mqtt import Delete, build_command
 from brokers.embedded.engine.core.metadata.mqtt import NEVER_EXPIRES, Session, get_client_id, is_persistent
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, topics
+from brokers.embedded.engine.core.mqtt.copies import HeaderTemplate, build_recipient
+from brokers.embedded.engine.core.mqtt.recipients import PAGE_SUFFIX, Recipients
 from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Version
-from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, Recipients, encode_recipient
-from brokers.embedded.engine.core.queue_protocol.copies import HeaderTemplate, build_recipient
 from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.redrive import check_leader
@@ -145,7 +146,7 @@ class MqttApi(ManagementApi):
         self, command: api.CountMqttBacklogs, queue: LeaderQueue
     ) -> Mapping[str, tuple[int, int]]:
         index, pacer = queue.leader.dispatcher.recipients, Pacer()
-        if index is None or queue.leader.is_read_only:
+        if not isinstance(index, Recipients) or queue.leader.is_read_only:
             raise conflict(f"queue {queue.info.name!r} serves no MQTT sessions on this site")
         heap: list[tuple[tuple[int, int], bytes]] = []
         for key in (
@@ -303,7 +304,7 @@ class MqttApi(ManagementApi):
         """Return the index of a queue's messages once it has all that the leader has accepted until now."""
         leader = queue.leader
         index = leader.dispatcher.recipients
-        if index is None or index.is_last_value != is_last_value or leader.is_read_only:
+        if not isinstance(index, Recipients) or index.is_last_value != is_last_value or leader.is_read_only:
             subject = "retained messages" if is_last_value else "MQTT sessions"
             raise conflict(f"queue {queue.info.name!r} serves no {subject} on this site")
         end = leader.state.next_position + leader.publishes.uncommitted_count * is_last_value

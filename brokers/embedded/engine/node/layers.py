@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.amqp import ClientSockets, ListenerConfig
     from brokers.embedded.engine.node.listeners.broker import NodeBroker
     from brokers.embedded.engine.node.local_node import LocalNode
-    from brokers.embedded.engine.node.mqtt.sessions import MqttSessions
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.scheduler import Scheduler
     from brokers.embedded.engine.node.site_guard import SiteGuard
@@ -49,4 +49,5 @@ class MessagingComponents:
     alarms: Alarms
     queues: Queues
     committer: Committer
-    mqtt: MqttSessions
+    event_handlers: dict[type, Callable[[Any], None]]
+    """The only handler of each type of metadata event that belongs to a protocol, and changes no topology."""

@@ -1,4 +1,4 @@
-"""Copies a queue whose log the standby cannot read from the start. See ``core.queue.standby_entries``."""
+"""Copies a queue whose log the standby cannot read from the start. See ``core.queue.source_entries``."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError, no
 from brokers.embedded.engine.core.messages.blocks import BlockReader, MessageBlock
 from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
-from brokers.embedded.engine.core.queue import standby_entries
+from brokers.embedded.engine.core.queue import source_entries
 from brokers.embedded.engine.core.queue.entries import encode_publish
 from brokers.embedded.engine.core.queue.following import QueueIdentity
 from brokers.embedded.engine.core.queue.positions import PositionIndex
 from brokers.embedded.engine.core.queue.restore import build_restored_batch
-from brokers.embedded.engine.core.queue.standby_entries import COPYING, Cursor, Replicated
+from brokers.embedded.engine.core.queue.source_entries import COPYING, Cursor, Replicated
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.management.log_source import HOLD_DURATION_S
 from brokers.embedded.engine.standby.client import SiteClient
@@ -109,11 +109,11 @@ def _decode_state(group: int, data: bytes) -> tuple[QueueState, bytes]:
     """Return the source's state, and the entry that completes the base snapshot with it."""
     state = QueueState.load(zlib.decompress(data))
     state.index = PositionIndex()  # It can be large, and refers to the source's log.
-    return state, standby_entries.encode_base(Cursor(group, state.applied, 0, state.checksum), state.dump())
+    return state, source_entries.encode_base(Cursor(group, state.applied, 0, state.checksum), state.dump())
 
 
 def _gap(end: int, position: int) -> list[bytes]:
-    return [standby_entries.encode_gap(position)] if end < position else []
+    return [source_entries.encode_gap(position)] if end < position else []
 
 
 def _encode_blocks(end: int, blocks: Iterable[MessageBlock]) -> Iterator[bytes]:

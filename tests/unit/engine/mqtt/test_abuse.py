@@ -15,9 +15,8 @@ from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.metadata import commands, topology_size
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
-from brokers.embedded.engine.core.mqtt import client, messages, packets, topics
+from brokers.embedded.engine.core.mqtt import client, copies, messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
-from brokers.embedded.engine.core.queue_protocol import copies
 from brokers.embedded.engine.core.queue_protocol.messages import Published
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishBacklog

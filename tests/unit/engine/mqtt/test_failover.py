@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.deliveries import SESSION_PACKET_IDS
+from brokers.embedded.engine.core.mqtt.queue_settings import adapt_to_mqtt
+from brokers.embedded.engine.core.mqtt.recipients import Recipients
 from brokers.embedded.engine.core.mqtt.versions import Version
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT
-from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.sim.system.mqtt.codec import Codec, Type
@@ -136,6 +137,6 @@ def test_a_delayed_retained_message_does_not_replace_a_newer_one() -> None:
         header = messages.to_header(1, {}, Version(published_at).to_headers(), 1, 0)
         queue.publish_raw([(route("", "a"), header, b"x")])
     for _ in range(2):
-        assert queue.leader.dispatcher.recipients is not None
+        assert isinstance(queue.leader.dispatcher.recipients, Recipients)
         assert (queue.leader.dispatcher.recipients.find_latest(b"a"), queue.ready) == (1, 1)
         queue.fail_over()

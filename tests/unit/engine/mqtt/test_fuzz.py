@@ -16,12 +16,13 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     parse_expiration,
 )
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.mqtt import messages, packets, topics
+from brokers.embedded.engine.core.mqtt.copies import HeaderTemplate, build_recipient
 from brokers.embedded.engine.core.mqtt.packets import Property, encode_binary, encode_packet, with_length
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT, read_recipient
-from brokers.embedded.engine.core.queue_protocol.copies import HeaderTemplate, build_recipient
+from brokers.embedded.engine.core.mqtt.recipients import read_recipient
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from tests.sim.system.mqtt.codec import Codec

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.core.amqp import methods
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.metadata import topology_size
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
-from brokers.embedded.engine.core.mqtt import messages, topics
+from brokers.embedded.engine.core.mqtt import messages, recipients, topics
+from brokers.embedded.engine.core.mqtt.backlogs import Backlog
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
+from brokers.embedded.engine.core.mqtt.queue_settings import adapt_to_mqtt
+from brokers.embedded.engine.core.mqtt.recipients import EVICTION_DELAY_MS
 from brokers.embedded.engine.core.mqtt.versions import Version
-from brokers.embedded.engine.core.queue import recipients
-from brokers.embedded.engine.core.queue.backlogs import Backlog
-from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt
 from brokers.embedded.engine.core.queue_protocol import messages as m
-from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import EVICTION_DELAY_MS
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import QUEUE, Node
@@ -41,16 +41,16 @@ class MqttQueue(Queue):
 
     def fail_over(self) -> None:
         super().fail_over()
-        if self.settings.has_recipients:
+        if self.settings.recipient_index is not None:
             self.recipients.find_user = lambda recipient: recipient[0].strip("?")
 
     @property
     def recipients(self) -> recipients.Recipients:
-        assert self.leader.dispatcher.recipients is not None
+        assert isinstance(self.leader.dispatcher.recipients, recipients.Recipients)
         return self.leader.dispatcher.recipients
 
     def add(self, recipient: str, count: int, qos: int = 1, expiry_s: int = 0) -> None:
-        extra: Any = {recipients.RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
+        extra: Any = {RECIPIENT: recipient, messages.DELIVERY_HEADER: [1]}
         body = bytes(SIZE - 200)
         properties = {Property.MESSAGE_EXPIRY: expiry_s} if expiry_s else {}
         self.publish_raw(
@@ -214,7 +214,7 @@ def transient(monkeypatch: pytest.MonkeyPatch) -> MqttQueue:
     monkeypatch.setattr(recipients, "MIN_MEMORY_BYTES", 0)
     monkeypatch.setattr(recipients, "MIN_EVICTION_BYTES", 0)
     queue = MqttQueue(TRANSIENT)
-    queue.leader.limits.get_memory_room = lambda: 16 * SIZE
+    queue.recipients.get_memory_room = lambda: 16 * SIZE
     queue.attach_session("a1", 1, 0)
     queue.attach_session("a2", 2, 1)
     return queue
@@ -223,7 +223,7 @@ def transient(monkeypatch: pytest.MonkeyPatch) -> MqttQueue:
 def test_a_slow_session_in_memory_loses_qos_0_messages(transient: MqttQueue) -> None:
     transient.add("a1", 100, qos=0)
     assert (transient.state.settled.floor, transient.ready, transient.get_revoked()) == (95, 5, [])
-    transient.leader.limits.get_memory_room = lambda: -1
+    transient.recipients.get_memory_room = lambda: -1
     transient.add("a1", 1, qos=0)
     assert transient.get_positions() == {"a1": [100]}
 

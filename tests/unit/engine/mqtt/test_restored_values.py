@@ -6,10 +6,10 @@ import pytest
 
 from brokers.embedded.engine.core.messages.blocks import MessageBlock
 from brokers.embedded.engine.core.mqtt import messages
+from brokers.embedded.engine.core.mqtt.recipients import Recipients
 from brokers.embedded.engine.core.mqtt.versions import WILL_SEQUENCE, Version
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
-from brokers.embedded.engine.core.queue.recipients import Recipients
 from brokers.embedded.engine.core.queue.restore import build_restored_batch
 from brokers.embedded.engine.core.queue.state import QueueState
 
@@ -29,5 +29,5 @@ def test_the_newer_value_is_kept(sequence: int, restored_at: int, position: int)
         log[index] = entries.encode_publish(NOW, batch.data, None, [], False)
         state.apply(index, log[index])
     recipients = Recipients(state, lambda index: entries.EntryMessages(log[index]), [IntervalSet()], True)
-    recipients.start_iteration(lambda: False)
+    recipients.start_iteration(lambda: False, 0)
     assert recipients.find_latest(b"t") == position

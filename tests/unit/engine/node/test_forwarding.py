@@ -15,11 +15,11 @@ from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription
 from brokers.embedded.engine.core.mqtt.topics import REPLICATED_QUEUES
 from brokers.embedded.engine.core.queue import entries, forwarding
 from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
-from brokers.embedded.engine.core.queue.standby_entries import can_replicate
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 from brokers.embedded.engine.core.routing import router
+from brokers.embedded.engine.core.standby.replication import can_replicate
 from brokers.embedded.engine.node.queues import dead_letters, forwarder
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.unit.engine.amqp.recording import publish

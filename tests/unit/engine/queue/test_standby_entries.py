@@ -10,14 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
-from brokers.embedded.engine.core.queue import entries, standby_entries
+from brokers.embedded.engine.core.queue import entries, source_entries
 from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE, OWN_WINDOW
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey, SettleOutcome
 from brokers.embedded.engine.core.queue.gate_record import GateRecord, encode_gate
-from brokers.embedded.engine.core.queue.standby_entries import COPYING, Cursor, Replicated, replicate
+from brokers.embedded.engine.core.queue.source_entries import COPYING, Cursor, Replicated
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue.term_history import MAX_TERM_STARTS
 from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
+from brokers.embedded.engine.core.standby.replication import replicate
 
 GROUP = 7
 START = Cursor(GROUP, 0, 0, 0)
@@ -70,7 +71,7 @@ class Queue:
         self.apply([Replicated(self.state.source, release_through=index).encode()])
 
     def promote(self, *, is_forced: bool = True) -> None:
-        self.apply([standby_entries.encode_promote(2, is_forced=is_forced)])
+        self.apply([source_entries.encode_promote(2, is_forced=is_forced)])
 
     @property
     def unsettled(self) -> list[int]:
@@ -144,7 +145,7 @@ def test_deferred_settlements_stay_bounded_and_are_never_released_early() -> Non
     for position in range(100):
         source.ack(position, position + 1)
         standby.follow(source)
-    assert len(standby.state.deferred) == standby_entries.MAX_DEFERRED_BATCHES
+    assert len(standby.state.deferred) == source_entries.MAX_DEFERRED_BATCHES
     standby.release(len(source.log) - 1)
     assert 99 in standby.unsettled
     standby.release(len(source.log))
@@ -183,13 +184,13 @@ def test_base_snapshot_stores_only_the_unsettled_messages() -> None:
     source.ack(0, 3)
     source.ack(4, 9)
     source.apply([entries.encode_return([(3, 4)])])
-    standby.apply([Replicated(COPYING).encode(), standby_entries.encode_gap(3)])
+    standby.apply([Replicated(COPYING).encode(), source_entries.encode_gap(3)])
     standby.publish()
     held_entry = len(standby.log)
-    standby.apply([standby_entries.encode_gap(9)])
+    standby.apply([source_entries.encode_gap(9)])
     standby.publish()
     cursor = Cursor(GROUP, len(source.log), 0, source.state.checksum)
-    standby.apply([standby_entries.encode_base(cursor, source.state.dump())])
+    standby.apply([source_entries.encode_base(cursor, source.state.dump())])
     assert standby.state.digest() == source.state.digest()
     assert standby.state.keep_from() == standby.state.locate(3).entry == held_entry
 

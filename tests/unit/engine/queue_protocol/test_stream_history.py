@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
-from brokers.embedded.engine.core.queue import entries, offsets, standby_entries
+from brokers.embedded.engine.core.queue import entries, offsets, source_entries
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 from brokers.embedded.engine.core.queue_protocol import messages as m
@@ -39,7 +39,7 @@ class Stream(Queue):
 
     def promote(self, image: bytes) -> None:
         self.state = QueueState.load(image)
-        self.apply(standby_entries.encode_promote(2, is_forced=True))
+        self.apply(source_entries.encode_promote(2, is_forced=True))
         assert QueueState.load(self.state.dump()).is_jump_due
         self.now += 1000
         self.apply(entries.encode_jump(self.now))

@@ -17,7 +17,7 @@ from brokers.embedded.engine.control.api.base import COMMIT_TIMEOUT_S, Command, 
 from brokers.embedded.engine.control.site_rows import ReplicationProgress, SiteStatus
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
 from brokers.embedded.engine.core.queue.following import ReadPosition
-from brokers.embedded.engine.core.queue.standby_entries import Cursor
+from brokers.embedded.engine.core.queue.source_entries import Cursor
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 
 SITE_TIMEOUT_S: Final = 10.0

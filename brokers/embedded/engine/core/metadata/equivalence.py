@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import resource
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.messages.table_values import (
     Arguments,
     string_argument,
@@ -22,7 +23,6 @@ from brokers.embedded.engine.core.queue.arguments import (
     STREAM,
     check_consumer_arguments,
 )
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT
 from brokers.embedded.engine.core.routing.delayed import DELAYED_TYPE
 
 

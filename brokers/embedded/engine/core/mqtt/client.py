@@ -13,6 +13,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending
 from brokers.embedded.engine.core.client import CompletionCallback, Delivery
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.metadata import mqtt as state
 from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish, check_binding_source
@@ -23,7 +24,6 @@ from brokers.embedded.engine.core.mqtt.deliveries import Deliveries
 from brokers.embedded.engine.core.mqtt.packets import MqttError, Property, Reader, Reason, encode_packet
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.publishes import RECEIVE_MAXIMUM, Publishes, to_route
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 

@@ -38,7 +38,7 @@ class ConsumerState:
     """Sort key that gives the order in which consumers subscribed."""
     identity: bytes = b""
     address: bytes = b""
-    """The name of the only recipient whose messages the consumer gets (see ``recipients``), or empty."""
+    """The name of the only recipient whose messages the consumer gets (see ``RecipientIndex``), or empty."""
     receiver: tuple[int, bytes] = field(init=False)
     """The consumer's node ID and encoded identity, as recorded for message traces."""
     byte_credit: int = WINDOW_BYTES

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice, starmap
 from typing import Final, NamedTuple
 
+from brokers.embedded.engine.core.extensions import RecipientIndex
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
 from brokers.embedded.engine.core.queue.consumers import ConsumerKey, Consumers, ConsumerState
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
@@ -17,7 +18,7 @@ from brokers.embedded.engine.core.queue.groups import GroupScheduler
 from brokers.embedded.engine.core.queue.intervals import IntervalSet, to_runs
 from brokers.embedded.engine.core.queue.journal import Receiver
 from brokers.embedded.engine.core.queue.ready import ReadyMessages, ReadyRun
-from brokers.embedded.engine.core.queue.recipients import Recipients
+from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 
 MAX_EXPIRED_RUNS: Final = 64
@@ -72,7 +73,7 @@ class Dispatcher:
         """True while the dispatch gate restricts deliveries, so that consumers may not use their credit."""
         self.groups: GroupScheduler | None = None
         """Selects the messages to deliver if the queue has a group header."""
-        self.recipients: Recipients | None = None
+        self.recipients: RecipientIndex | None = None
         """Selects the consumers and their messages if each message has a recipient."""
         self._ready = ReadyMessages(state)
         for first, end in to_runs(sorted(state.dying)):
@@ -88,13 +89,14 @@ class Dispatcher:
             self._ready.expect_sparse_removals()
             self.groups = GroupScheduler(self.state, index, read, self.held, (self.parked, self.settling))
 
-    def index_recipients(self, read: Callable[[int], EntryMessages], is_last_value: bool) -> None:
-        """Deliver each message only to the consumers of its recipient. Call this before any consumer attaches."""
-        if self.recipients is None:
+    def index_recipients(self, settings: QueueSettings, read: Callable[[int], EntryMessages]) -> None:
+        """Create or configure the index of a queue with recipients. Call this before any consumer attaches."""
+        if self.recipients is None and settings.recipient_index is not None:
             self._ready.expect_sparse_removals()
-            self.recipients = Recipients(
-                self.state, read, (self.settling, self.held, self.parked), is_last_value
-            )
+            unready = self.settling, self.held, self.parked
+            self.recipients = settings.recipient_index(self.state, read, unready, settings.is_last_value)
+        if self.recipients is not None:
+            self.recipients.configure(settings)
 
     @property
     def is_searching(self) -> bool:
@@ -520,7 +522,7 @@ class Dispatcher:
             else self._assign_to(self.recipients, budget)
         )
 
-    def _assign_to(self, recipients: Recipients, budget: int) -> Iterator[Assignment]:
+    def _assign_to(self, recipients: RecipientIndex, budget: int) -> Iterator[Assignment]:
         ceiling = min(self.state.next_position, self.state.watermark)
         while budget > 0 and len(self.expired) < MAX_EXPIRED_RUNS:
             if (selected := recipients.next(ceiling, self.consumers.can_send_to)) is None:

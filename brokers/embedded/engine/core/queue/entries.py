@@ -23,7 +23,7 @@ LOST: Final = 0
 GATE: Final = 12
 """See ``gate_record``."""
 REPLICATED, GAP, BASE, PROMOTE = range(13, 17)
-"""See ``standby_entries``."""
+"""See ``source_entries``."""
 EXPIRE_KEYS: Final = 17
 COPIES: Final = 18
 """See ``forwarding``."""

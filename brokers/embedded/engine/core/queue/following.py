@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
-from brokers.embedded.engine.core.queue.standby_entries import Promotion
+from brokers.embedded.engine.core.queue.source_entries import Promotion
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 
 MAX_FULL_LOG_ENTRIES: Final = 4096

@@ -7,14 +7,14 @@ stricter one applies. For other settings, the argument takes precedence
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from enum import StrEnum
 from functools import cache
 
+from brokers.embedded.engine.core.extensions import RecipientIndex
 from brokers.embedded.engine.core.messages.table_values import Arguments
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
-from brokers.embedded.engine.core.mqtt.topics import REPLICATED_QUEUES, RETAINED_QUEUE, is_session_queue
 from brokers.embedded.engine.core.queue.arguments import (
     QUEUE_ARGUMENTS,
     STREAM,
@@ -116,8 +116,8 @@ class QueueSettings:
     gate: GateRules = NO_GATE_RULES
     group_header: str | None = None
     """The header whose value is a message's group. A group has at most one unacked message, in queue order."""
-    has_recipients: bool = False
-    """True for a queue that MQTT sessions share. See ``recipients``."""
+    recipient_index: Callable[..., RecipientIndex] | None = None
+    """Creates the leader's index if each message has a recipient. The index enforces the next six settings."""
     max_recipient_length: int = UNLIMITED
     max_recipient_bytes: int = UNLIMITED
     max_user_length: int = UNLIMITED
@@ -126,7 +126,7 @@ class QueueSettings:
     max_session_memory: int | None = None
     """Set if the sessions end with their connections. One whose backlog exceeds these bytes is ended."""
     is_last_value: bool = False
-    """True for the queue of MQTT's retained messages."""
+    """True if the recipient is the routing key, and only its latest message is kept."""
     expires_messages: bool = True
     """False for streams and for a delayed exchange's queue, where the TTL starts only when a message is released.
     """
@@ -185,45 +185,6 @@ def resolve_settings(
     An invalid value is treated as unset, so that no stored value can stop a replica.
     """
     return _read_settings(arguments, type_, policy or {}) if arguments or policy else _default_settings(type_)
-
-
-def adapt_to_mqtt(
-    name: str, settings: QueueSettings, session_bytes: int = UNLIMITED, user_bytes: int = UNLIMITED
-) -> QueueSettings:
-    """Return the settings that apply if ``name`` is one of MQTT's queues, and otherwise ``settings``.
-
-    A policy for all queues must not break MQTT's order, or remove what a client expects to find.
-    ``session_bytes`` and ``user_bytes`` are the limits that apply without a policy.
-    """
-    if name != RETAINED_QUEUE and not is_session_queue(name):
-        return settings
-    common = QueueSettings(
-        retention_bytes=settings.retention_bytes, retention=settings.retention, has_recipients=True
-    )
-    length, size = UNLIMITED if settings.max_length is None else settings.max_length, settings.max_bytes
-    if name == RETAINED_QUEUE:
-        size = user_bytes if size is None else size
-        return replace(common, is_last_value=True, max_user_length=length, max_user_bytes=size)
-    drops_head = settings.overflow is Overflow.DROP_HEAD
-    default_bytes = session_bytes if size is None else UNLIMITED
-    if name in REPLICATED_QUEUES:
-        common = replace(common, max_recipient_bytes=default_bytes, max_user_bytes=max(user_bytes, size or 0))
-    else:
-        common = replace(common, max_session_memory=default_bytes)
-    return replace(
-        common,
-        ttl=settings.ttl,
-        max_recipient_length=length if drops_head else UNLIMITED,
-        max_recipient_bytes=size if drops_head and size is not None else common.max_recipient_bytes,
-        max_length=None if drops_head else settings.max_length,
-        max_bytes=None if drops_head else size,
-        overflow=settings.overflow,
-        dead_letter_exchange=settings.dead_letter_exchange,
-        dead_letter_key=settings.dead_letter_key,
-        keeps_unroutable=settings.keeps_unroutable,
-        consumer_timeout=settings.consumer_timeout,
-        gate=replace(settings.gate, breaker=None) if settings.gate.breaker else settings.gate,
-    )
 
 
 @cache

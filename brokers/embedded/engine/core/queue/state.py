@@ -14,7 +14,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple, TypeVar
 
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
-from brokers.embedded.engine.core.queue import entries, offsets, standby_entries
+from brokers.embedded.engine.core.queue import entries, offsets, source_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
 from brokers.embedded.engine.core.queue.entries import HIGH_PRIORITY_FLAG, RetryDelay, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.forwarding import CopiesStored, StoredCopies
@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.queue.positions import RUN_BYTES, Location, Po
 from brokers.embedded.engine.core.queue.priorities import Priorities
 from brokers.embedded.engine.core.queue.relocations import MovedMessages
 from brokers.embedded.engine.core.queue.retention import SAMPLE_INTERVAL_BYTES, LogSize, RetentionMarks
-from brokers.embedded.engine.core.queue.standby_entries import (
+from brokers.embedded.engine.core.queue.source_entries import (
     Cursor,
     DeferredSettlements,
     Promotion,
@@ -222,7 +222,7 @@ class QueueState:
         self.is_jump_due = False
         """True from a forced promotion until its ``JUMP`` entry, which is separate so that a standby applies it."""
         self.source: Cursor | None = None
-        """On a standby, how far the queue has applied the log of its source. See ``standby_entries``."""
+        """On a standby, how far the queue has applied the log of its source. See ``source_entries``."""
         self.deferred: list[DeferredSettlements] = []
         self.promotion: Promotion | None = None
 
@@ -343,22 +343,22 @@ class QueueState:
             return self.watermark
         if kind == entries.LOST:
             raise entries.EntryLost(index)
-        self._apply_standby_entry(index, payload)
+        self._apply_source_entry(index, payload)
         return self.watermark
 
-    def _apply_standby_entry(self, index: int, payload: bytes) -> None:
+    def _apply_source_entry(self, index: int, payload: bytes) -> None:
         kind = payload[0]
         if kind == entries.REPLICATED:
             self._replicate(index, Replicated.decode(payload))
         elif kind == entries.GAP:
-            self._skip_to(index, standby_entries.decode_gap(payload))
+            self._skip_to(index, source_entries.decode_gap(payload))
         elif kind == entries.BASE:
-            self.source, dump = standby_entries.decode_base(payload)
+            self.source, dump = source_entries.decode_base(payload)
             base = QueueState.load(dump)
             for name in _BASE_ATTRIBUTES:
                 setattr(self, name, getattr(base, name))
         elif kind == entries.PROMOTE:
-            epoch, is_forced, is_rolled_back = standby_entries.decode_promote(payload)
+            epoch, is_forced, is_rolled_back = source_entries.decode_promote(payload)
             is_copy, self.source, self.deferred = self.source is not None, None, []
             self._start_term()
             self.copies = StoredCopies()  # The targets may have been replaced while this site was a standby.
@@ -375,14 +375,14 @@ class QueueState:
     def _replicate(self, index: int, entry: Replicated) -> None:
         self.source, self.closed = entry.cursor, ""
         for payload in entry.payloads:
-            if payload == standby_entries.TERM_START:
+            if payload == source_entries.TERM_START:
                 self._start_term()
             elif payload[0] == entries.SETTLE:
                 _, body_bytes, runs = entries.decode_settle(payload)
                 runs = [
                     (first, min(end, self.next_position)) for first, end in runs
                 ]  # Later messages must stay.
-                standby_entries.defer(self.deferred, entry.defer_until, runs, body_bytes)
+                source_entries.defer(self.deferred, entry.defer_until, runs, body_bytes)
                 for run in runs:
                     self.keys.release(*run)  # At once, or the next message with such a key would be dropped.
             else:

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION, parse_expiration, property_offset
+from brokers.embedded.engine.core.extensions import RecipientIndex
 from brokers.embedded.engine.core.messages.dead_lettering import REASONS
-from brokers.embedded.engine.core.mqtt.messages import is_retained_copy
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.body_sizes import UnreadyBytes
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
@@ -28,7 +28,6 @@ from brokers.embedded.engine.core.queue.expiry_index import INDEX_INTERVAL_MS, E
 from brokers.embedded.engine.core.queue.forwarding import CopiesStored, Forwarding
 from brokers.embedded.engine.core.queue.intervals import count_positions, to_runs
 from brokers.embedded.engine.core.queue.journal import EVENT_BY_OUTCOME, MessageEvent
-from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, Recipients, read_recipient
 from brokers.embedded.engine.core.queue.settings import DEFAULT_SETTINGS, Overflow, QueueSettings
 from brokers.embedded.engine.core.queue.state import (
     DeadLettersPending,
@@ -45,12 +44,6 @@ MAX_UNROUTABLE_DELAY_MS = 10_000
 MAX_DROPS_PER_ITERATION = 16_384
 MIN_RETENTION_INTERVAL_MS: Final = 1000
 """Minimum time between checks of a stream's max age, even if the clock jumps."""
-MAX_LIMIT_DELAY_MS: Final = 1000
-"""The limits of MQTT sessions wait for pending deliveries, but in a busy queue only for this long."""
-EVICTION_DELAY_MS = 5000
-"""A session queue that has been over its share of the memory for this long ends the sessions that hold it up."""
-EVICTION_DOUBLING_MS: Final = 500
-"""The number of ended sessions doubles at this interval, so that few culprits cost few sessions."""
 MIN_HELD_RETRIES = 10_000
 NEVER: Final = 1 << 62
 
@@ -101,21 +94,17 @@ class ExpiryAndLimits:
         """True once the queue has been unused for its ``x-expires`` period."""
         self.may_exceed_limit = False
         """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
-        self.get_memory_room: Callable[[], int] = lambda: NEVER
-        """Return the bytes, possibly negative, that a transient session queue's virtual host may still use."""
         self.is_over_share = False
         """Set by the node while a replica uses too much memory. It must then run the leader."""
         self.forgets_keys = False
         """Set by a purge, which also removes the unexpired deduplication keys if they use too much memory."""
         self.revoked: list[ConsumerState] = []
-        """The consumers of ended sessions, which the leader must notify."""
+        """The consumers that ``RecipientIndex.enforce_limits`` has ended, which the leader must notify."""
         self.discards: dict[str, int] = {}
         """The messages lost since the statistics last took these counts, by ``rows.DiscardReason``."""
         self.forwarding = Forwarding(state.copies)
         self.retry_forwarding_at = NEVER
         """When a dead letter must be retried for one of the targets in ``forwarding.blocked``."""
-        self._evict_at = self._limit_at = NEVER
-        self._eviction_count = 0
         self._state = state
         self._dispatcher = dispatcher
         self._read = read
@@ -167,10 +156,7 @@ class ExpiryAndLimits:
         dispatcher.consumers.is_single_active = settings.single_active
         dispatcher.consumers.preempts_by_priority = settings.has_consumer_preemption
         dispatcher.group_by(settings.group_header, self._read)
-        if settings.has_recipients:
-            dispatcher.index_recipients(self._read, settings.is_last_value)
-        if dispatcher.recipients is not None:
-            dispatcher.recipients.configure(settings)
+        dispatcher.index_recipients(settings, self._read)
         self.unready.set_strict(settings.max_bytes is not None)
 
     def restore_retries(self, now: int) -> None:
@@ -293,7 +279,7 @@ class ExpiryAndLimits:
         """Schedule rejected messages for a retry, or drop or dead-letter those with no attempts left."""
         attempts = self.settings.retry_attempts
         if not attempts:
-            self._drop_or_dead_letter(SettleOutcome.REJECT, ranges)
+            self.drop_or_dead_letter(SettleOutcome.REJECT, ranges)
             return
         to_retry, exhausted = [], []
         for first, end in ranges:
@@ -308,13 +294,13 @@ class ExpiryAndLimits:
         self._dispatcher.park(to_runs(to_retry))
         self._record_event(MessageEvent.POSTPONED, None, to_runs(to_retry))
         if exhausted:
-            self._drop_or_dead_letter(SettleOutcome.REJECT, to_runs(exhausted))
+            self.drop_or_dead_letter(SettleOutcome.REJECT, to_runs(exhausted))
 
     def count_discards(self, reason: str, count: int) -> None:
         if count:
             self.discards[reason] = self.discards.get(reason, 0) + count
 
-    def _drop_or_dead_letter(self, outcome: SettleOutcome, ranges: list[Run]) -> None:
+    def drop_or_dead_letter(self, outcome: SettleOutcome, ranges: list[Run]) -> None:
         if outcome is not SettleOutcome.REJECT:  # Rejections are recorded with their consumer.
             self._record_event(EVENT_BY_OUTCOME[outcome], None, ranges)
         if self.settings.dead_letter_exchange is None:
@@ -345,7 +331,7 @@ class ExpiryAndLimits:
         if isinstance(result, Enqueued):
             if admission is not None and admission.is_overflow:
                 if dropped := self._dispatcher.settle(None, [(result.base, result.base + result.size)]):
-                    self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
+                    self.drop_or_dead_letter(SettleOutcome.DROP, dropped)
             elif result.rejected and self.settings.dead_letters_rejected_publishes:
                 messages = self._read(index)
                 if not messages.flags & (
@@ -378,8 +364,6 @@ class ExpiryAndLimits:
     def before_deliveries(self, now: int) -> None:
         """Release due retries and deferred dead letters, and enable expiry checks for this event loop iteration."""
         self._now = now
-        if self._dispatcher.recipients is not None:
-            self._dispatcher.recipients.order.now = now
         while self._scheduled_retries and self._scheduled_retries[0][0] <= now:
             self._dispatcher.unpark(heappop(self._scheduled_retries)[1])
         while self._deferred_dead_letters and self._deferred_dead_letters[0][0] <= now:
@@ -431,13 +415,13 @@ class ExpiryAndLimits:
         if dispatcher.recipients is not None and self._has_dead_letter_capacity:
             has_more = self._expire_behind_head(dispatcher.recipients)
         if dispatcher.expired:
-            self._drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
+            self.drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
             has_more = True
         if done and self.drops_head and self._has_dead_letter_capacity:
             has_more |= self._drop_excess()
         if dispatcher.recipients is not None and self._has_dead_letter_capacity:
-            has_more |= self._drop_from_recipients(dispatcher.recipients, done)
+            has_more |= dispatcher.recipients.enforce_limits(self, dispatcher, done)
         if self._needs_recount:
             self._needs_recount = self.unready.is_strict and not dispatcher.recount_ready_bytes()
             has_more |= self._needs_recount
@@ -447,7 +431,7 @@ class ExpiryAndLimits:
             self._check_queue_expiry(self.settings.expires, count_consumers())
         return has_more
 
-    def _expire_behind_head(self, recipients: Recipients) -> bool:
+    def _expire_behind_head(self, recipients: RecipientIndex) -> bool:
         """Add the expired messages of all recipients to ``Dispatcher.expired``. Return whether work remains."""
         dispatcher = self._dispatcher
         if dispatcher.check_expiry is None:
@@ -465,57 +449,10 @@ class ExpiryAndLimits:
         self.due = min(self.due, index.due)
         return False
 
-    def _drop_from_recipients(self, recipients: Recipients, done: bool) -> bool:
-        """Drop the messages that are over their recipient's limit or obsolete. Return whether work remains."""
-        if self.settings.max_session_memory is not None:
-            recipients.memory_room = min(self.get_memory_room(), 2 * self.settings.max_session_memory)
-            self._evict_oldest(recipients)
-        self._limit_at = NEVER if done else min(self._limit_at, self._now + MAX_LIMIT_DELAY_MS)
-        if not done and self._now < self._limit_at and self._state.bytes <= recipients.max_memory_bytes:
-            return False  # Messages that a consumer is about to get do not count.
-        for run, is_over_limit in recipients.take_excess():
-            dropped = self._dispatcher.settle(None, [run])
-            if is_over_limit:
-                self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
-            else:
-                self._purge(dropped)
-        while recipients.evicted:
-            self._evict(recipients, recipients.evicted.pop())
-        return recipients.has_grown
-
-    def _purge(self, runs: list[Run]) -> None:
+    def purge(self, runs: list[Run]) -> None:
         if runs:
             self._record_event(MessageEvent.PURGED, None, runs)
             self.pending_removals.append((SettleOutcome.PURGE, runs))
-
-    def _evict_oldest(self, recipients: Recipients) -> None:
-        """End the session that has the oldest message, if the queue has been over its share for too long."""
-        if not self.is_over_share:
-            self._evict_at, self._eviction_count = NEVER, 0
-        elif self._evict_at == NEVER:
-            self._evict_at = self._now + EVICTION_DELAY_MS
-            recipients.recheck()
-        elif self._now >= self._evict_at and self._state.messages and not recipients.has_grown:
-            oldest, doublings = (
-                self._state.settled.floor,
-                (self._now - self._evict_at) // EVICTION_DOUBLING_MS,
-            )
-            is_leaving = oldest in self._dispatcher.settling or oldest in self._state.dying
-            if self._eviction_count.bit_length() <= doublings and not is_leaving:
-                self._eviction_count += 1
-                self._evict(
-                    recipients, read_recipient(recipients.read_header(oldest)).removesuffix(PAGE_SUFFIX)
-                )
-                self._purge(self._dispatcher.settle(None, [(oldest, oldest + 1)]))
-
-    def _evict(self, recipients: Recipients, key: bytes) -> None:
-        """Remove all messages of a session. Its consumer gets no more, so that the client sees no gap."""
-        if (backlog := recipients.backlogs.get(key)) is not None:
-            self.count_discards("maxlen", backlog.positions.size)
-        recipients.discard(key, self._state.next_position)
-        for consumer in recipients.get_consumers(key):
-            self._purge(self._dispatcher.settle(consumer.key, list(consumer.unsettled.runs())))
-            self.revoked.append(consumer)
 
     def _apply_stream_retention(self) -> bool:
         """Drop a stream's oldest messages beyond its max size or age. Return whether any were dropped."""
@@ -529,7 +466,7 @@ class ExpiryAndLimits:
         head = self._dispatcher.head()
         if head is None or head >= first:
             return False
-        self._drop_or_dead_letter(SettleOutcome.EXPIRE, self._dispatcher.drop_head(first - head))
+        self.drop_or_dead_letter(SettleOutcome.EXPIRE, self._dispatcher.drop_head(first - head))
         return True
 
     @property
@@ -557,7 +494,7 @@ class ExpiryAndLimits:
                 if not head_runs or len(dropped) >= MAX_DROPS_PER_ITERATION or dispatcher.is_out_of_time():
                     break
         if dropped:
-            self._drop_or_dead_letter(SettleOutcome.DROP, dropped)
+            self.drop_or_dead_letter(SettleOutcome.DROP, dropped)
         return bool(dropped) or is_recounting
 
     def _check_queue_expiry(self, expires: int, consumers: int) -> None:
@@ -588,7 +525,7 @@ class ExpiryAndLimits:
         messages = self._read(entry)
         age = self._now - messages.stamp
         ttl = self.settings.ttl
-        if not (messages.flags & EXPIRATION or self.settings.has_recipients):
+        if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
             return end, ttl is not None and age >= ttl
         ttls = self._message_ttls(entry, messages)
         is_expired = age >= ttls[first - base]
@@ -600,19 +537,19 @@ class ExpiryAndLimits:
     def _expiry(self, position: int) -> int:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
-        if not (messages.flags & EXPIRATION or self.settings.has_recipients):
+        if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
             return messages.stamp + _effective_ttl(None, self.settings.ttl)
         return messages.stamp + self._message_ttls(entry, messages)[position - base]
 
     def _message_ttls(self, entry: int, messages: EntryMessages) -> list[int]:
-        """Return the TTLs (ms) of a log entry's messages. The queue's does not apply to pages of retained ones."""
+        """Return the TTLs (ms) of a log entry's messages."""
         ttls = self._expirations.get(entry)
         if ttls is None:
             ttl, ttls = self.settings.ttl, []
-            may_have_pages = ttl is not None and self.settings.has_recipients
+            recipients = None if ttl is None else self._dispatcher.recipients
             for _, header in messages.routes_and_headers(messages.count):
-                is_page = may_have_pages and read_recipient(header).endswith(PAGE_SUFFIX)
-                ttls.append(_effective_ttl(_expiration(header), None if is_page else ttl))
+                is_exempt = recipients is not None and recipients.ignores_queue_ttl(header)
+                ttls.append(_effective_ttl(_expiration(header), None if is_exempt else ttl))
             self._expirations[entry] = ttls
             if len(self._expirations) > 4:
                 self._expirations.popitem(last=False)
@@ -631,7 +568,8 @@ class ExpiryAndLimits:
             if first + 1 < messages.count:
                 self._rejected_batches.appendleft((messages, first + 1))
             letter = PendingDeadLetter(None, SettleOutcome.DROP, messages.stamp, *messages.message(first))
-            if not (self.settings.has_recipients and is_retained_copy(letter.header)):  # Those are retried.
+            recipients = self._dispatcher.recipients
+            if recipients is None or not recipients.is_retried_if_rejected(letter.header):
                 yield letter
         # Messages that die together usually share a log entry, so read each entry only once.
         read = lru_cache(maxsize=1)(self._read)

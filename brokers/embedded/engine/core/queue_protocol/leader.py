@@ -141,7 +141,7 @@ class QueueLeader:
     """
 
     is_read_only: ClassVar[bool] = False
-    """See ``StandbyLeader``."""
+    """True in a subclass that serves only statistics and reads. See ``LeaderFactory``."""
     handlers: ClassVar[dict[type[m.Message], tuple[Callable[[QueueLeader], Any], Callable[..., None]]]] = {
         m.Publish: (attrgetter("publishes"), Publishes.on_publish),
         m.Settle: (attrgetter("settlements"), Settlements.on_settle),
@@ -190,7 +190,7 @@ class QueueLeader:
         self.gate = Gate(state.gate, last_delivery_at=now if state.watermark else 0)
         self.dispatcher.is_gated = self.gate.update(settings.gate, now)
         self.readers = StreamReaders(state, read, self.limits)
-        self.compactor = LogCompactor(state, read, settings.has_recipients, settings.stream)
+        self.compactor = LogCompactor(state, read, settings.recipient_index is not None, settings.stream)
         self.leadership = LeadershipCheck()
         self.delete_reason = state.closed
         """Set when the close entry is applied. The node deletes the queue and clears this."""
@@ -464,73 +464,107 @@ class QueueLeader:
         """Send confirms, deliver messages and serve requests. Return whether work remains.
 
         ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
-        While ``Publishes.is_held``, only commands are served.
+        The comment on each phase gives the reason for its place in the order.
         """
-        dispatcher, limits, requests, commands = self.dispatcher, self.limits, self._requests, self.commands
-        attachments, leadership = self.attachments, self.leadership
+        dispatcher, leadership = self.dispatcher, self.leadership
         leadership.suspicion_count = suspicion_count
-        is_gated = dispatcher.is_gated = self.gate.update(limits.settings.gate, now)
+        # Every later phase must know whether the gate lets consumers use their credit.
+        dispatcher.is_gated = self.gate.update(self.limits.settings.gate, now)
+        # Confirms depend only on commits, so none of the early returns below may delay them.
         self.publishes.send_confirms()
+        # Deferred messages can change the consumers, credit and requests on which the rest depends.
         if self._backlog and self._process_backlog():
             return True
-        deadline = commands.take_close_deadline(now)
-        if requests.after_publishes and not self.publishes.uncommitted_count:
-            late, requests.after_publishes = requests.after_publishes, []
-            requests.release(list(late))
-        # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
-        if (
-            attachments.attach_replies
-            and not attachments.awaited_nodes
-            and self.confirm_leadership(suspicion_count)
-        ):
-            attachments.send_attach_replies()
+        # Taken before the waits below, or a deadline that has passed would keep ``due`` in the past.
+        close_deadline = self.commands.take_close_deadline(now)
+        # Requests that this releases are served below, and a consumer is answered before its first delivery.
+        self._release_requests(suspicion_count)
         # Until every node has reported its unacked messages, a delivery could go to a second consumer.
-        if attachments.awaited_nodes:
+        if self.attachments.awaited_nodes:
             return False
         # Requeued messages go before newer ones, and purged messages must not be delivered.
         if self.settlements.pending_returns and self.settlements.process_returns():
             return True
-        if commands.purges and commands.process_purges():
+        if self.commands.purges and self.commands.process_purges():
             return True
+        # This can make messages ready and release requests, which decides whether the next check is needed.
+        self._prepare_deliveries(now)
+        # The phases below reveal the queue's state, which is stale on a deposed leader.
+        if not leadership.is_confirmed and self._needs_leadership_check():
+            leadership.is_requested = True
+            return False
+        # A held queue must not change through deliveries, expiry or limits, but still answers commands.
+        if self.publishes.is_held():
+            return self._serve_commands(now, close_deadline)
+        has_more = self._deliver(now)
+        # Commands go last, so that their counts and conditions reflect the deliveries and drops above.
+        if self._requests.commands:
+            has_more |= self._serve_commands(now, close_deadline)
+        return has_more or bool(dispatcher.expired) or dispatcher.is_searching
+
+    def _release_requests(self, suspicion_count: int) -> None:
+        """Release the requests that have waited for earlier publishes, and answer new consumers."""
+        requests, attachments = self._requests, self.attachments
+        if requests.after_publishes and not self.publishes.uncommitted_count:
+            late, requests.after_publishes = requests.after_publishes, []
+            requests.release(list(late))
+        # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
+        can_answer = bool(attachments.attach_replies) and not attachments.awaited_nodes
+        if can_answer and self.confirm_leadership(suspicion_count):
+            attachments.send_attach_replies()
+
+    def _prepare_deliveries(self, now: int) -> None:
+        """Update the set of deliverable messages with the latest commits and the time."""
+        dispatcher, requests = self.dispatcher, self._requests
         if dispatcher.groups is not None:
             dispatcher.groups.start_iteration(dispatcher.is_out_of_time)
         if requests.after_settlements and not (dispatcher.settling or self.publishes.uncommitted_count):
             requests.release_after_settlements()
-        limits.before_deliveries(now)
+        self.limits.before_deliveries(now)
+        # After the limits, which release the due retries that the index must offer before newer messages.
         if dispatcher.recipients is not None:
-            dispatcher.recipients.start_iteration(dispatcher.is_out_of_time)
-        if not leadership.is_confirmed and self._needs_leadership_check():
-            leadership.is_requested = True
-            return False
-        if self.publishes.is_held():
-            commands.serve(now, deadline)
-            return commands.process_purges()
-        awaits_requeues = limits.awaits_requeues
-        has_more, done = (False, False) if awaits_requeues else self._serve_consumers(now)
-        has_more |= limits.after_deliveries(done, self._count_possible_consumers)
+            dispatcher.recipients.start_iteration(dispatcher.is_out_of_time, now)
+
+    def _deliver(self, now: int) -> bool:
+        """Serve consumers, gets and readers, and enforce the limits. Return whether work remains."""
+        dispatcher, requests = self.dispatcher, self._requests
+        # No message may overtake a requeued one whose delivery count is not committed yet.
+        can_deliver = not self.limits.awaits_requeues
+        has_more, done = self._serve_consumers(now) if can_deliver else (False, False)
+        # A message that a waiting consumer takes neither expires nor overflows. A get sees only the rest.
+        has_more |= self._enforce_limits(done)
+        if requests.gets and can_deliver:
+            has_more |= self.deliveries.serve_gets(now)
+        # The gate schedules its next attempt by the backlog and the demand that consumers and gets have left.
+        if dispatcher.is_gated and can_deliver:
+            self.gate.finish(
+                has_backlog=dispatcher.ready > 0,
+                has_demand=dispatcher.has_demand() or bool(requests.gets),
+                delayed_count=len(dispatcher.parked),
+                blocked_count=self._count_blocked(),
+            )
+        # Readers remove nothing, so requeues do not hold them back.
+        if self.readers:
+            has_more |= self.deliveries.serve_readers()
+        return has_more
+
+    def _enforce_limits(self, done: bool) -> bool:
+        """Run ``ExpiryAndLimits.after_deliveries`` and act on its decisions. Return whether work remains."""
+        limits = self.limits
+        has_more = limits.after_deliveries(done, self._count_possible_consumers)
         while limits.revoked:
-            attachments.revoke(limits.revoked.pop())
+            self.attachments.revoke(limits.revoked.pop())
         if limits.is_over_share:
             # Otherwise only publishes start a compaction, and they are held back now.
             self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
         if limits.is_queue_expired:
-            commands.close(Reason.EXPIRED)
-        if requests.gets and not awaits_requeues:
-            has_more |= self.deliveries.serve_gets(now)
-        if is_gated and not awaits_requeues:
-            has_demand = dispatcher.has_demand() or bool(requests.gets)
-            self.gate.finish(
-                has_backlog=dispatcher.ready > 0,
-                has_demand=has_demand,
-                delayed_count=len(dispatcher.parked),
-                blocked_count=self._count_blocked(),
-            )
-        if self.readers:
-            has_more |= self.deliveries.serve_readers()
-        if requests.commands:
-            commands.serve(now, deadline)
-            has_more |= commands.process_purges()
-        return has_more or bool(dispatcher.expired) or dispatcher.is_searching
+            self.commands.close(Reason.EXPIRED)
+        return has_more
+
+    def _serve_commands(self, now: int, close_deadline: int) -> bool:
+        """Serve queries, purges and deletes. Return whether a purge is unfinished."""
+        self.commands.serve(now, close_deadline)
+        return self.commands.process_purges()
 
     def _count_blocked(self) -> int:
         """Return the number of ready messages if all of them wait for their message group, or else 0.

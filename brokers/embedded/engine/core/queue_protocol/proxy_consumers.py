@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
+from brokers.embedded.engine.core.extensions import RECIPIENT, encode_recipient
 from brokers.embedded.engine.core.histograms import Histogram, RecentHistogram, count_values
 from brokers.embedded.engine.core.messages.table_values import string_argument
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.consumers import WINDOW_BYTES
 from brokers.embedded.engine.core.queue.intervals import to_runs
-from brokers.embedded.engine.core.queue.recipients import RECIPIENT, encode_recipient
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import EXPIRATION_FLAG, FLAGS_OFFSET
 from brokers.embedded.engine.core.queue_protocol.stream import (

@@ -19,7 +19,7 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.accounting import VhostUsage
-    from brokers.embedded.engine.core.queue_protocol.copies import Copier
+    from brokers.embedded.engine.core.extensions import PublishCopier
     from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 
 MAX_BATCH_BYTES = 512 * 1024
@@ -183,8 +183,8 @@ class ProxyPublishes:
         self._batch_flag = 0
         self._confirms: list[ConfirmRange] = []
         self._keys: list[entries.DeduplicationKey] = []
-        self.copier: Copier | None = None
-        """Set for an MQTT session queue, which stores a copy of a message for each recipient."""
+        self.copier: PublishCopier | None = None
+        """Set for a queue that stores a copy of a message for each recipient."""
         self.serial = 0
         """The sequence number of the last closed batch."""
         self.sent_serial = 0

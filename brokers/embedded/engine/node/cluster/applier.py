@@ -47,7 +47,7 @@ class Applier:
         self._memberships = memberships
         self._machines = machines
         self._broker = messaging.broker
-        self._mqtt = messaging.mqtt
+        self._event_handlers = messaging.event_handlers
         self._lifecycle = lifecycle
 
     def on_role(self, change: RoleChange) -> None:
@@ -94,8 +94,8 @@ class Applier:
         self._lease.applied()
 
     def on_event(self, event: events.Event) -> None:
-        if isinstance(event, events.MqttSessionsChanged):
-            self._mqtt.on_sessions_changed(event)
+        if (handle := self._event_handlers.get(type(event))) is not None:
+            handle(event)
             return
         self._broker.topology_changed(event)
         self._guard.on_event(event)

@@ -6,10 +6,11 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from brokers.embedded.engine.core.extensions import encode_recipient
 from brokers.embedded.engine.core.metadata.mqtt import get_client_id, is_persistent
 from brokers.embedded.engine.core.mqtt import topics
+from brokers.embedded.engine.core.mqtt.recipients import Recipients, decode_recipient
 from brokers.embedded.engine.core.pacing import STEP_S
-from brokers.embedded.engine.core.queue.recipients import decode_recipient, encode_recipient
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
@@ -66,14 +67,9 @@ class Orphans:
         elif is_persistent(recipient):
             name = topics.get_replicated_queue(get_client_id(recipient))
         replica = self._find_replica(vhost, name)
-        if (
-            replica is not None
-            and replica.leader is not None
-            and replica.leader.dispatcher.recipients is not None
-        ):
-            replica.leader.dispatcher.recipients.discard(
-                encode_recipient(recipient), replica.state.next_position
-            )
+        recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
+        if replica is not None and isinstance(recipients, Recipients):
+            recipients.discard(encode_recipient(recipient), replica.state.next_position)
             self._queues.schedule_leader(replica)
 
     def _find_unknown(self, now: float) -> Iterator[None]:
@@ -83,7 +79,7 @@ class Orphans:
             for name in (*topics.REPLICATED_QUEUES, self._transient_queue, topics.RETAINED_QUEUE):
                 replica = self._find_replica(vhost, name)
                 recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
-                if replica is None or recipients is None:
+                if replica is None or not isinstance(recipients, Recipients):
                     continue
                 recipients.order.forget_old_topics(self._clock.now())
                 self._queues.unmeasured[replica.group] = None

@@ -21,9 +21,12 @@ from brokers.embedded.engine.core.metadata.changes.mqtt import (
 from brokers.embedded.engine.core.metadata.events import MqttSessionsChanged
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.metadata.state_machine import Result
+from brokers.embedded.engine.core.mqtt.copies import Copier
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
-from brokers.embedded.engine.core.mqtt.topics import get_transient_queue
+from brokers.embedded.engine.core.mqtt.queue_settings import adapt_to_mqtt
+from brokers.embedded.engine.core.mqtt.recipients import Recipients
+from brokers.embedded.engine.core.mqtt.topics import get_transient_queue, is_mqtt_queue, is_session_queue
 from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
@@ -38,11 +41,14 @@ from brokers.environment import env
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
     from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
+    from brokers.embedded.engine.core.metadata.topology import QueueInfo
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
+    from brokers.embedded.engine.core.queue.settings import QueueSettings
+    from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
+    from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
     from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
-    from brokers.embedded.engine.node.layers import ClusterComponents
-    from brokers.embedded.engine.node.listeners.broker import NodeBroker
-    from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
+    from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 
 MAX_COMMAND_WEIGHT = 256
 """A command is closed when its changes have this weight. See ``weigh``."""
@@ -68,11 +74,19 @@ def weigh(change: SessionChange) -> int:
 
 
 class MqttSessions:
-    """Commits the session changes of this node's clients in batches, and closes superseded connections."""
+    """Commits the session changes of this node's clients in batches, and closes superseded connections.
+
+    The constructor installs MQTT in the node: as a front end, a ``QueueExtension`` and an event handler.
+    """
 
     def __init__(
-        self, cluster: ClusterComponents, broker: NodeBroker, queues: Queues, lost_nodes: LostNodes
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        listener: AmqpListener,
+        lost_nodes: LostNodes,
     ) -> None:
+        self._queues = queues = messaging.queues
         anonymous_login = env.MQ_ANONYMOUS_USER, env.MQ_ANONYMOUS_PASSWORD
         self.settings = MqttSettings(
             env.MQ_MQTT_EXCHANGE,
@@ -90,7 +104,7 @@ class MqttSessions:
         self.on_superseded: dict[tuple[str, str], tuple[str, Callable[[], None]]] = {}
         self.pending_subscribes: dict[str, TopicTrie[PendingSubscribe]] = {}
         self._scheduler, self._clock = cluster.scheduler, cluster.clock
-        self._cluster, self._broker = cluster, broker
+        self._cluster, self._broker = cluster, messaging.broker
         self._changes: FairQueue[tuple[SessionChange, CompletionCallback]] = FairQueue()
         self._is_committing = False
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
@@ -103,8 +117,32 @@ class MqttSessions:
         self._retained = RetainedCopies(cluster, lost_nodes, self.start_task)
         self._expiry = SessionExpiry(cluster, queues, lost_nodes, self)
         self._orphans = Orphans(cluster, queues)
-        queues.on_retained_doubt = self._on_doubt
+        listener.front_ends["mqtt"] = self.create_front_end
+        queues.extensions.append(self)
+        messaging.event_handlers[MqttSessionsChanged] = self.on_sessions_changed
         cluster.scheduler.on_tick(Phase.REQUESTS, self._resume_will_waiters, self._check_leases)
+
+    def adapt_settings(self, info: QueueInfo, settings: QueueSettings) -> QueueSettings:
+        if not is_mqtt_queue(info.name):
+            return settings
+        return adapt_to_mqtt(info.name, settings, env.MQ_MQTT_MAX_SESSION_BYTES, env.MQ_MQTT_MAX_USER_BYTES)
+
+    def on_proxy_created(self, info: QueueInfo, proxy: QueueProxy) -> None:
+        if is_session_queue(info.name):
+            proxy.publishes.copier = Copier(proxy, info, self.metadata)
+
+    def on_leader_started(self, info: QueueInfo, leader: QueueLeader) -> None:
+        if isinstance(recipients := leader.dispatcher.recipients, Recipients):
+            recipients.find_user = partial(self._find_user, info.vhost)
+            if leader.limits.settings.max_session_memory is not None:
+                usage = self._queues.memory.account.get_usage(info.vhost)
+                recipients.get_memory_room = lambda: usage.room
+            if not leader.is_read_only:
+                recipients.order.on_doubt = partial(self._on_doubt, info.vhost)
+
+    def _find_user(self, vhost_name: str, recipient: str) -> str:
+        vhost = self.metadata.state.vhosts.get(vhost_name)
+        return "" if vhost is None else vhost.mqtt.find_user(recipient)
 
     def start_task(self, work: Coroutine[None, None, None]) -> None:
         self._tasks.add(task := self._scheduler.loop.create_task(work))

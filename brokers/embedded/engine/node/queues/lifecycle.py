@@ -11,8 +11,7 @@ from brokers.embedded.engine.core.metadata.policies import effective_policy, mer
 from brokers.embedded.engine.core.metadata.site import Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
-from brokers.embedded.engine.core.mqtt.topics import is_mqtt_queue
-from brokers.embedded.engine.core.queue.settings import adapt_to_mqtt, resolve_settings
+from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.node.cluster.membership import Memberships
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
@@ -20,7 +19,6 @@ from brokers.embedded.engine.node.queues.dead_letters import DeadLettering
 from brokers.embedded.engine.node.queues.delays import Delays
 from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 from brokers.embedded.engine.node.scheduler import Phase
-from brokers.environment import env
 
 _log = logging.getLogger(__name__)
 
@@ -157,10 +155,8 @@ class QueueLifecycle:
         policy, operator = effective_policy(vhost, info) if vhost is not None else (None, None)
         names = [applied.name if applied is not None else None for applied in (policy, operator)]
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
-        if is_mqtt_queue(info.name):
-            settings = adapt_to_mqtt(
-                info.name, settings, env.MQ_MQTT_MAX_SESSION_BYTES, env.MQ_MQTT_MAX_USER_BYTES
-            )
+        for extension in self._queues.extensions:
+            settings = extension.adapt_settings(info, settings)
         self._queues.configure(info.group, settings, (names[0], names[1]))
 
     def close_crashed(self) -> None:

@@ -24,20 +24,16 @@ from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.histograms import Measurements
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
-from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VHOST, Site, is_replicated
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.core.mqtt.topics import is_session_queue
-from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
-from brokers.embedded.engine.core.queue.entries import EntryLost, encode_jump
+from brokers.embedded.engine.core.queue.entries import EntryLost
 from brokers.embedded.engine.core.queue.settings import QueueSettings
-from brokers.embedded.engine.core.queue.standby_entries import encode_promote
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.codec import decode, encode
-from brokers.embedded.engine.core.queue_protocol.copies import Copier
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
@@ -59,6 +55,7 @@ from brokers.embedded.engine.node.queues.taps import ExchangeTaps
 from brokers.embedded.engine.node.scheduler import Phase
 
 if TYPE_CHECKING:
+    from brokers.embedded.engine.core.extensions import LeaderFactory, QueueExtension
     from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.listeners.revocation import Revocation
 
@@ -87,7 +84,8 @@ class Queues:
     """Holds this node's queue replicas, and routes messages between clients and queue leaders."""
 
     observer: QueueObserver
-    """Set before the first queue is added. It depends on this object, so it cannot be an argument."""
+    prepare_leader: LeaderFactory
+    """Both are set before the first queue is added, by components that depend on this object."""
 
     def __init__(
         self,
@@ -120,8 +118,7 @@ class Queues:
         """The replicas whose size may have changed. ``Shares`` clears it."""
         self.on_growth: Callable[[], object] = bool
         """Called whenever this node's leaders have proposed ``GROWTH_CHECK_BYTES``."""
-        self.on_retained_doubt: Callable[[str, RetainedOrder], None] = lambda vhost, order: None
-        """Called with a virtual host when the leader of one of its MQTT queues has a new doubt."""
+        self.extensions: list[QueueExtension] = []
         self._proposed_bytes = 0
         self._delivery_deadline = 0.0
         """0 until the first delivery of an event loop iteration."""
@@ -243,8 +240,8 @@ class Queues:
             self.proxies[info.group] = proxy
             proxy.publishes.is_durable = info.home is None
             proxy.publishes.restriction = self.restrictions.get(info.group, "")
-            if is_session_queue(info.name):
-                proxy.publishes.copier = Copier(proxy, info, self._metadata)
+            for extension in self.extensions:
+                extension.on_proxy_created(info, proxy)
             if (settings := self.settings(info.group)) is not None:
                 proxy.configure(settings)
             leader = self.leader_of(info.group)
@@ -579,48 +576,30 @@ class Queues:
         if settings is None:
             self._awaiting_metadata.add(replica.group)
             return
-        site, info = self._guard.site, self._metadata.state.by_group.get(replica.group)
-        is_read_only = not site.is_writable if info is None else site.is_read_only(info)
-        payloads: list[bytes] = []
-        is_jump_due = replica.state.is_jump_due
-        if info is not None and not is_read_only and _needs_promotion(site, info, replica.state):
-            is_rolled_back = info.vhost == ROLLBACK_VHOST
-            payloads.append(
-                encode_promote(site.epoch, is_forced=not site.switchover, is_rolled_back=is_rolled_back)
-            )
-            is_jump_due = is_jump_due or not site.switchover
-        if is_jump_due and not is_read_only:
-            payloads.append(encode_jump(self.clock()))
+        info = self._metadata.state.by_group.get(replica.group)
+        leader_type, payloads = self.prepare_leader(info, replica.state)
         for payload in payloads:
             replica.propose(payload)
         if payloads:
             self._suspended.add(replica.group)  # The leader starts when those entries are applied.
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.connections
-        leader = replica.become_leader(term, [self._me, *peers], settings, is_read_only=is_read_only)
+        leader = replica.become_leader(leader_type, term, [self._me, *peers], settings)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.publishes.is_held = partial(self.is_held, replica.group)
         leader.attachments.unreported_nodes = self._unreachable_nodes()
-        if info is not None and settings.max_session_memory is not None:
-            usage = self.memory.account.get_usage(info.vhost)
-            leader.limits.get_memory_room = lambda: usage.room
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(
             self._can_deliver_to, replica, info.vhost if info else ""
         )
         leader.dispatcher.is_out_of_time = self._is_slice_over
-        if leader.dispatcher.recipients is not None and info is not None:
-            leader.dispatcher.recipients.find_user = partial(self._find_mqtt_user, info.vhost)
-            if not is_read_only:
-                leader.dispatcher.recipients.order.on_doubt = partial(self.on_retained_doubt, info.vhost)
+        if info is not None:
+            for extension in self.extensions:
+                extension.on_leader_started(info, leader)
         self._awaiting_resume.add(replica.group)
         self.changed_groups.add(replica.group)
         self.unmeasured[replica.group] = None
         self.schedule_leader(replica)
-
-    def _find_mqtt_user(self, vhost_name: str, recipient: str) -> str:
-        vhost = self._metadata.state.vhosts.get(vhost_name)
-        return "" if vhost is None else vhost.mqtt.find_user(recipient)
 
     def _deduplication_rules(self, group: int) -> Mapping[str, DeduplicationRule]:
         return self._metadata.state.deduplication_rules(group)
@@ -1041,14 +1020,3 @@ class Queues:
                 if node != self._me and not self._replication.multi.is_peer_alive(node):
                     leader.attachments.stop_waiting_for(node)
                     self.schedule_leader(replica)
-
-
-def _needs_promotion(site: Site, info: QueueInfo, state: QueueState) -> bool:
-    """Return whether a writable queue has yet to record that its site was promoted.
-
-    A queue without a source needs that too: the other site may have delivered the messages of a former primary.
-    """
-    if state.source is not None:
-        return True
-    is_inherited = info.group < site.first_own_group and is_replicated(info)
-    return is_inherited and (state.promotion is None or state.promotion.epoch < site.epoch)

@@ -31,7 +31,6 @@ from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import Enqueued, QueueState, SettledRuns
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.recorder import UnjournaledEvents
-from brokers.embedded.engine.core.queue_protocol.standby_leader import StandbyLeader
 from brokers.embedded.engine.core.raft.records import (
     KIND_DATA,
     KIND_NOOP,
@@ -48,8 +47,6 @@ ENTRY_POOL_BYTES: Final = 64 << 20
 """Size of the entry caches and decoded journals of all queues together, before scaling to the memory limit."""
 MAX_PACKED_BYTES: Final = 512
 """The largest object that CPython allocates in its own arenas."""
-RECIPIENT_BYTES: Final = 600
-"""The memory of the index of one MQTT session with a backlog, or of one retained message."""
 SEARCH_BATCH_ENTRIES: Final = 1000
 """Number of entries that one ``search`` call covers if the queue has no log."""
 RELOCATE_ABOVE_BYTES = 32 << 20
@@ -139,7 +136,7 @@ class QueueReplica:
         limits, recipients = self.leader.limits, self.leader.dispatcher.recipients
         size = limits.forwarding.memory_bytes()
         if recipients is not None:
-            size += RECIPIENT_BYTES * len(recipients.backlogs) + recipients.order.memory_bytes
+            size += recipients.memory_bytes()
         return size if limits.expiry_index is None else size + limits.expiry_index.memory_bytes
 
     def _clear_cache(self) -> None:
@@ -218,14 +215,14 @@ class QueueReplica:
         return range(low, end), end
 
     def become_leader(
-        self, term: int, nodes: Iterable[int], settings: QueueSettings, *, is_read_only: bool = False
+        self, leader_type: type[QueueLeader], term: int, nodes: Iterable[int], settings: QueueSettings
     ) -> QueueLeader:
         """Create and return the queue's leader for ``term``."""
         last_term, restarts = self._last_leadership
         self._last_leadership = (term, restarts + 1 if last_term == term else 0)
         self.term = term
         self.message_counts = MessageCounts()
-        self.leader = (StandbyLeader if is_read_only else QueueLeader)(
+        self.leader = leader_type(
             *(self.group, term, self.state, nodes, self.read, settings, self.clock()),
             restart_count=self._last_leadership[1],
             unjournaled=self.unjournaled,

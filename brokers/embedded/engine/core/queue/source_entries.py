@@ -11,7 +11,7 @@ the positions between them, and a ``BASE`` entry with the rest of its state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.entries import Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
-from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
+from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 
 TERM_START: Final = b""
 """The payload that stands for a leader's first entry within a ``REPLICATED`` entry."""
@@ -31,10 +31,6 @@ _BOUNDS: Final = Struct(">QQ")
 _LENGTH: Final = Struct(">I")
 _GAP: Final = Struct(">BQ")
 _PROMOTE: Final = Struct(">BQ??")
-_OMITTED_KINDS: Final = (entries.MOVE, entries.JOURNAL, entries.CLOSE, entries.COPIES)
-"""The standby learns of a deletion from the definitions. Its queues may lack a copy that the primary has."""
-_SITE_KINDS: Final = (entries.LOST, entries.REPLICATED, entries.GAP, entries.BASE, entries.PROMOTE)
-"""These entries have a meaning only in the log of their own site."""
 
 
 class Cursor(NamedTuple):
@@ -103,40 +99,6 @@ class Replicated(NamedTuple):
             offset = start + _LENGTH.unpack_from(entry, offset)[0]
             payloads.append(entry[start:offset])
         return cls(decode_cursor(entry), payloads, *_BOUNDS.unpack_from(entry, _CURSOR.size))
-
-
-def can_replicate(entry: Entry) -> bool:
-    """Return whether a standby can apply ``entry``: it is no tombstone, and was not itself replicated."""
-    return entry.kind != KIND_DATA or entry.payload[0] not in _SITE_KINDS
-
-
-def replicate(cursor: Cursor, source_entries: Sequence[Entry]) -> Iterator[bytes]:
-    """Yield the payloads that apply the entries after ``cursor``. Any prefix of them leaves a correct cursor.
-
-    Raise ``ValueError`` if an entry does not follow the cursor, or cannot be replicated.
-    """
-    stored_cursor, last_index = cursor, cursor.index + len(source_entries)
-    wrapped: list[bytes] = []
-    for entry in source_entries:
-        if entry.index != cursor.index + 1 or not can_replicate(entry):
-            raise ValueError(
-                f"entry {entry.index} of the source cannot be applied after entry {cursor.index}"
-            )
-        if entry.kind == KIND_DATA and entry.payload[0] in entries.PUBLISH_KINDS:
-            cursor = cursor._replace(term=entry.term)  # A publish entry does not contain its term.
-            if cursor != stored_cursor:
-                yield Replicated(cursor, wrapped, last_index).encode()
-            yield entry.payload
-            wrapped = []
-            stored_cursor = cursor = cursor.after(entry)
-            continue
-        if entry.kind == KIND_NOOP:
-            wrapped.append(TERM_START)
-        elif entry.kind == KIND_DATA and entry.payload[0] not in _OMITTED_KINDS:
-            wrapped.append(entry.payload)
-        cursor = cursor.after(entry)
-    if cursor != stored_cursor:
-        yield Replicated(cursor, wrapped, last_index).encode()
 
 
 def defer(batches: list[DeferredSettlements], index: int, runs: Iterable[Run], body_bytes: int) -> None:

@@ -12,19 +12,20 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers, property_offset
-from brokers.embedded.engine.core.mqtt.messages import is_droppable, read_owner
+from brokers.embedded.engine.core.extensions import RECIPIENT, encode_recipient
+from brokers.embedded.engine.core.mqtt.backlogs import Backlog, UserQuotas
+from brokers.embedded.engine.core.mqtt.messages import is_droppable, is_retained_copy, read_owner
 from brokers.embedded.engine.core.mqtt.topics import SHARED_PREFIX
 from brokers.embedded.engine.core.mqtt.versions import RETAINED_AT_HEADER, RetainedOrder, Version
-from brokers.embedded.engine.core.queue.backlogs import Backlog, UserQuotas
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
-from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
+from brokers.embedded.engine.core.queue.delivery import Dispatcher
+from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.core.queue.restore import RESTORED_FROM
 from brokers.embedded.engine.core.queue.settings import UNLIMITED, QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 
-RECIPIENT: Final = "x-mqtt-recipient"
-"""The message header and the consumer argument that name a recipient."""
 PAGE_SUFFIX: Final = b"+retained"
 """Follows the recipient in a page of retained messages. No session ID or topic filter can end with it.
 
@@ -32,10 +33,18 @@ A page has its own backlog, to which the session's limits do not apply. The next
 """
 MAX_STEP_MESSAGES = 1024
 """The number of messages that are indexed or dropped between two checks of the time."""
+MAX_LIMIT_DELAY_MS: Final = 1000
+"""The limits of sessions wait for pending deliveries, but in a busy queue only for this long."""
+EVICTION_DELAY_MS = 5000
+"""A session queue that has been over its share of the memory for this long ends the sessions that hold it up."""
+EVICTION_DOUBLING_MS: Final = 500
+"""The number of ended sessions doubles at this interval, so that few culprits cost few sessions."""
 MIN_MEMORY_BYTES = 64 << 10
 """A session in memory may always have this backlog before it loses QoS 0 messages."""
 MIN_EVICTION_BYTES = 4 << 20
 """The same before it is ended. This allows for a burst, and for a page of retained messages."""
+RECIPIENT_BYTES: Final = 600
+"""The memory of the index of one session with a backlog, or of one retained message."""
 
 _SHARED: Final = SHARED_PREFIX.encode()
 _RETAINED_AT: Final = RETAINED_AT_HEADER.encode()
@@ -57,17 +66,13 @@ def encode_recipient_field(name: str) -> bytes:
     return _RECIPIENT_FIELD + len(encoded).to_bytes(4, "big") + encoded
 
 
-def encode_recipient(value: object) -> bytes:
-    return value.encode("utf-8", "surrogateescape") if isinstance(value, str) else b""
-
-
 def decode_recipient(key: bytes) -> str:
     """Return the recipient to which a key of ``Recipients.backlogs`` belongs."""
     return key.removesuffix(PAGE_SUFFIX).decode("utf-8", "surrogateescape")
 
 
 class Recipients:
-    """An index of the messages by recipient, and the recipients' consumers.
+    """An index of the messages by recipient, and the recipients' consumers. Implements ``RecipientIndex``.
 
     Args:
         unready: The dispatcher's sets of messages that are not ready, starting with those that are being removed.
@@ -111,8 +116,13 @@ class Recipients:
         self._refused = IntervalSet()
         """New QoS 0 messages of full backlogs, which have yet to be dropped."""
         self.evicted: list[bytes] = []
-        """The sessions that the caller must end."""
+        """The sessions that ``enforce_limits`` must end."""
         self.order = RetainedOrder()
+        self.get_memory_room: Callable[[], int] = lambda: NEVER
+        """Return the bytes, possibly negative, that a transient session queue's virtual host may still use."""
+        self._now = 0
+        self._evict_at = self._limit_at = NEVER
+        self._eviction_count = 0
 
     @property
     def max_memory_bytes(self) -> int:
@@ -125,6 +135,15 @@ class Recipients:
     @property
     def has_postponed(self) -> bool:
         return bool(self._postponed)
+
+    def memory_bytes(self) -> int:
+        return RECIPIENT_BYTES * len(self.backlogs) + self.order.memory_bytes
+
+    def ignores_queue_ttl(self, header: bytes) -> bool:
+        return read_recipient(header).endswith(PAGE_SUFFIX)
+
+    def is_retried_if_rejected(self, header: bytes) -> bool:
+        return is_retained_copy(header)
 
     def add_consumer(self, consumer: ConsumerState) -> None:
         self._consumers.setdefault(consumer.address, []).append(consumer)
@@ -144,8 +163,9 @@ class Recipients:
     def on_returned(self, first: int, end: int) -> None:
         self._returned.add(first, min(end, self.cursor))
 
-    def start_iteration(self, is_out_of_time: Callable[[], bool]) -> None:
+    def start_iteration(self, is_out_of_time: Callable[[], bool], now: int) -> None:
         """Index the returned and the new messages, for as long as time allows."""
+        self._now = self.order.now = now
         self._active.update(self._postponed)
         self._postponed.clear()
         while self.is_behind:
@@ -269,9 +289,6 @@ class Recipients:
         if backlog.charged_to is not None:
             self.quotas.charge(key, backlog, backlog.owner or backlog.charged_to)
 
-    def get_consumers(self, key: bytes) -> list[ConsumerState]:
-        return list(self._consumers.get(key, ()))
-
     def next(self, ceiling: int, can_send_to: Callable[[int], bool]) -> tuple[ConsumerState, int, int] | None:
         """Return a consumer with credit, and the positions [first, end) below ``ceiling`` that it may get next."""
         while self._active and not self._returned:  # Requeued messages go before newer ones.
@@ -330,6 +347,50 @@ class Recipients:
     @property
     def has_grown(self) -> bool:
         return bool(self._grown or self._refused)
+
+    def enforce_limits(self, limits: ExpiryAndLimits, dispatcher: Dispatcher, done: bool) -> bool:
+        """Drop the messages that are over their recipient's limit or obsolete. Return whether work remains."""
+        if limits.settings.max_session_memory is not None:
+            self.memory_room = min(self.get_memory_room(), 2 * limits.settings.max_session_memory)
+            self._evict_oldest(limits, dispatcher)
+        self._limit_at = NEVER if done else min(self._limit_at, self._now + MAX_LIMIT_DELAY_MS)
+        if not done and self._now < self._limit_at and self._state.bytes <= self.max_memory_bytes:
+            return False  # Messages that a consumer is about to get do not count.
+        for run, is_over_limit in self.take_excess():
+            dropped = dispatcher.settle(None, [run])
+            if is_over_limit:
+                limits.drop_or_dead_letter(SettleOutcome.DROP, dropped)
+            else:
+                limits.purge(dropped)
+        while self.evicted:
+            self._evict(limits, dispatcher, self.evicted.pop())
+        return self.has_grown
+
+    def _evict_oldest(self, limits: ExpiryAndLimits, dispatcher: Dispatcher) -> None:
+        """End the session that has the oldest message, if the queue has been over its share for too long."""
+        if not limits.is_over_share:
+            self._evict_at, self._eviction_count = NEVER, 0
+        elif self._evict_at == NEVER:
+            self._evict_at = self._now + EVICTION_DELAY_MS
+            self.recheck()
+        elif self._now >= self._evict_at and self._state.messages and not self.has_grown:
+            oldest = self._state.settled.floor
+            doublings = (self._now - self._evict_at) // EVICTION_DOUBLING_MS
+            is_leaving = oldest in dispatcher.settling or oldest in self._state.dying
+            if self._eviction_count.bit_length() <= doublings and not is_leaving:
+                self._eviction_count += 1
+                key = read_recipient(self.read_header(oldest)).removesuffix(PAGE_SUFFIX)
+                self._evict(limits, dispatcher, key)
+                limits.purge(dispatcher.settle(None, [(oldest, oldest + 1)]))
+
+    def _evict(self, limits: ExpiryAndLimits, dispatcher: Dispatcher, key: bytes) -> None:
+        """Remove all messages of a session. Its consumer gets no more, so that the client sees no gap."""
+        if (backlog := self.backlogs.get(key)) is not None:
+            limits.count_discards("maxlen", backlog.positions.size)
+        self.discard(key, self._state.next_position)
+        for consumer in self._consumers.get(key, ()):
+            limits.purge(dispatcher.settle(consumer.key, list(consumer.unsettled.runs())))
+            limits.revoked.append(consumer)
 
     def take_excess(self) -> Iterator[tuple[Run, bool]]:
         """Yield the next messages to drop, and whether the reason is a limit. Settle each at once."""

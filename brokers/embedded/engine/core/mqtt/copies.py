@@ -13,14 +13,15 @@ from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selecte
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import encode_table
 from brokers.embedded.engine.core.client import ConfirmSink
+from brokers.embedded.engine.core.extensions import RECIPIENT
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.metadata.mqtt import MqttState, Subscription, get_client_id
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt import messages as mqtt
+from brokers.embedded.engine.core.mqtt.recipients import PAGE_SUFFIX, encode_recipient_field
 from brokers.embedded.engine.core.mqtt.topics import matches, strip_share, swap_separators
 from brokers.embedded.engine.core.queue.entries import RETRY_FLAG
-from brokers.embedded.engine.core.queue.recipients import PAGE_SUFFIX, RECIPIENT, encode_recipient_field
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class _Original:
 
 
 class Copier:
-    """Adds the copies to a session queue's proxy, in order, and confirms a message after all its copies."""
+    """The ``PublishCopier`` of a session queue. It adds the copies in order, and confirms a message after all."""
 
     def __init__(self, proxy: QueueProxy, info: QueueInfo, metadata: Metadata) -> None:
         self._proxy, self._vhost, self._metadata = proxy, info.vhost, metadata
