@@ -19,12 +19,16 @@ RECONCILE_INTERVAL_S: Final = 0.1
 
 
 class LinksApi(ManagementApi):
+    """The constructor installs shovels and federation in the node."""
+
     def __init__(
         self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
     ) -> None:
         super().__init__(cluster, messaging)
         self._dependencies = cluster, messaging, listener
         self._supervisor: LinkSupervisor | None = None
+        cluster.calls.methods |= self.methods
+        cluster.scheduler.periodic_work.append((self.reconcile, RECONCILE_INTERVAL_S))
 
     def _load(self) -> LinkSupervisor:
         if self._supervisor is None:

@@ -66,8 +66,6 @@ class NodeApi(ManagementApi):
         self._surplus = surplus
         self._shutdown = shutdown
         self._traffic = traffic
-        self.periodic_work: list[tuple[Callable[[], Awaitable[None]], float]] = []
-        """Work of higher layers that ``run`` repeats, each with the pause in seconds after a run."""
 
     async def call(self, method: str, params: Params) -> object:
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
@@ -87,7 +85,7 @@ class NodeApi(ManagementApi):
             tasks.create_task(_run_periodically(self._nodes.check, 0.5))
             tasks.create_task(_run_periodically(self._scrub.check, 0.5))
             tasks.create_task(_run_periodically(self._surplus.check, 2.0))
-            for work, interval_s in self.periodic_work:
+            for work, interval_s in self._scheduler.periodic_work:
                 tasks.create_task(_run_periodically(work, interval_s))
             if self._listener_config.tls is not None:
                 tasks.create_task(_run_periodically(self._listener_config.tls.reload, RELOAD_INTERVAL_S))

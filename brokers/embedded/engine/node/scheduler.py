@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, TypeVar
@@ -69,6 +69,8 @@ class Scheduler:
         self.longest_turn = 0.0
         """The longest event loop stall, in seconds, caused by the node's own work. Reset by each usage report."""
         self.slice = TimeSlice(time.monotonic)
+        self.periodic_work: list[tuple[Callable[[], Awaitable[None]], float]] = []
+        """Asynchronous work that ``NodeApi.run`` repeats, each with the pause in seconds after a run."""
         self._turn = turn
         self._work_sources: list[Callable[[], object]] = [lambda: self.slice.deferred_count]
         self._next_warning_at = self._collection_started_at = 0.0

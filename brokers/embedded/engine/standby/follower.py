@@ -31,11 +31,7 @@ from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, Site, is_
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.queue.following import Cuts, LogHead, ReadPosition, split_entries
-from brokers.embedded.engine.core.queue.source_entries import (
-    TERM_START,
-    Cursor,
-    Replicated,
-)
+from brokers.embedded.engine.core.queue.source_entries import TERM_START, Cursor, Replicated
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.standby.replication import can_replicate, replicate
 from brokers.embedded.engine.management.confirmed_reads import in_turns

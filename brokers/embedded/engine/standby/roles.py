@@ -37,19 +37,18 @@ from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, ROLLBACK_VH
 from brokers.embedded.engine.core.metadata.site_pair import SOURCE_ROLES, Changes, SiteReport
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.core.standby.leader import prepare_leader
 from brokers.embedded.engine.hosts import host_and_port
+from brokers.embedded.engine.management.log_source import LogSource
 from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S
+from brokers.embedded.engine.node.cluster.snapshots import Snapshots
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.local_node import Credentials
 from brokers.embedded.engine.node.scheduler import TICK_S
 from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 from brokers.embedded.engine.standby.client import SiteClient, parse_address
-from brokers.embedded.engine.standby.follower import (
-    CLOCK_TOLERANCE_MS,
-    Follower,
-    add_site_state,
-)
+from brokers.embedded.engine.standby.follower import CLOCK_TOLERANCE_MS, Follower, add_site_state
 from brokers.embedded.engine.standby.queues import StandbyQueues
 from brokers.embedded.engine.standby.source import SourceApi
 
@@ -61,6 +60,8 @@ CONNECTED_WITHIN_S: Final = 3.0
 STARTUP_CONTACT_TIMEOUT_S: Final = 2.0
 LIMIT_ACK_TIMEOUT_S: Final = 5.0
 STEP_INTERVAL_S: Final = 0.1
+STEP_PAUSE_S: Final = 0.01
+"""The pause after each step of the site's coordinator, which itself waits for work."""
 MAX_SWITCHOVER_LAG_S: Final = 5.0
 """A switchover starts only below this recovery point, because clients wait while the standby catches up."""
 ACK_GRACE_S: Final = 1.0
@@ -70,18 +71,19 @@ _log = logging.getLogger(__name__)
 
 
 class SiteApi(SiteComponent):
+    """The constructor installs the standby in the node: its commands, its work and its ``LeaderFactory``."""
+
     def __init__(
         self,
         cluster: ClusterComponents,
         messaging: MessagingComponents,
         credentials: Credentials,
-        source: SourceApi,
-        queues: StandbyQueues,
+        snapshots: Snapshots,
     ) -> None:
         super().__init__(cluster, messaging)
         self._credentials = credentials
-        self._source = source
-        self._standby_queues = queues
+        self._source = SourceApi(cluster, messaging, LogSource(cluster, messaging, snapshots))
+        self._standby_queues = queues = StandbyQueues(cluster, messaging)
         self._new_follower: Callable[[], Follower] = lambda: Follower(
             cluster, messaging, self._client, queues
         )
@@ -90,6 +92,10 @@ class SiteApi(SiteComponent):
         self._contact: tuple[SiteReport, float] | None = None
         """The other site's last report, and its time (``monotonic_s``)."""
         self._contact_problem = ""
+        cluster.calls.methods |= self.methods | self._source.methods | queues.methods
+        for work in (self.keep_contact, self.follow, self.advance):
+            cluster.scheduler.periodic_work.append((work, STEP_PAUSE_S))
+        self._queues.prepare_leader = lambda *queue: prepare_leader(self._guard.site, self._clock.now, *queue)
 
     # -- contact --------------------------------------------------------------------------------------
 

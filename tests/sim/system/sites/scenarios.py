@@ -237,7 +237,10 @@ async def restart_alone(pair: Pair) -> None:
     for name in site.names if len(site.names) > 1 else ():  # The other nodes know the role.
         await pair.crash(site, name)
         await pair.until(site.is_ready, f"{name} has restarted")
-        await pair.until(lambda: all(node.guard.can_act() for node in site.nodes.values()), "no node is held")
+        await pair.until(
+            lambda: all(node.base.components.guard.can_act() for node in site.nodes.values()),
+            "no node is held",
+        )
     message = await restart(site)
     pair.workload.publish(await pair.workload.connect(site), "ttl")
     await await_move(site, message)

@@ -113,7 +113,9 @@ class DiskDamage:
             await world.call("start_disk_scan", {}, [other])
 
     def is_metadata_loss_reported(self) -> bool:
-        is_reported = any(str(METADATA_GROUP) in n.repairs.data_loss for n in self._world.nodes.values())
+        is_reported = any(
+            str(METADATA_GROUP) in n.replicas.repairs.data_loss for n in self._world.nodes.values()
+        )
         return is_reported and METADATA_GROUP in self._destroyed_groups
 
     async def salvage(self) -> None:

@@ -176,7 +176,7 @@ class Run:
         key_counts = {queue.name: len(messages) for queue in queues if "x-cache-size" in queue.arguments}
         will_count = sum(message.channel is None for message in messages)
         for name, node in self._world.nodes.items():
-            for owner in node.shares.memory.get_usage("/").list_owners():
+            for owner in node.clients.shares.memory.get_usage("/").list_owners():
                 limit = MAX_IDLE_QUEUE_BYTES + KEY_BYTES * key_counts.get(owner.name, will_count)
                 if owner.kind != "topology" and (owner.kind != "queue" or owner.size > limit):
                     yield "drain", f"{owner.kind} {owner.name} uses {owner.size} bytes on {name}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, get_type_hints
 
 import pytest
@@ -14,10 +15,17 @@ from brokers.embedded.engine.control.rows import DrainStatus
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import Api
 
+
+def find_groups(base: type[Api]) -> Iterator[type[Api]]:
+    """Yield the subclasses that a node has imported."""
+    for group in base.__subclasses__():
+        if group.__module__.startswith(str(node_process.__package__)):
+            yield from (group, *find_groups(group))
+
+
 HANDLERS = {
     name.removeprefix("do_"): (group, getattr(group, name))
-    for group in vars(node_process).values()
-    if isinstance(group, type) and issubclass(group, Api)
+    for group in find_groups(Api)
     for name in dir(group)
     if name.startswith("do_")
 }

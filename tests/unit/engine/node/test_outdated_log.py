@@ -45,7 +45,7 @@ class Machine:
             yield node
         finally:
             node.replication.log.close()
-            node.sync_marker.close()
+            node.base.sync_marker.close()
             loop.close()
 
     def write(self, node: Node) -> Record:
@@ -160,7 +160,7 @@ def test_handshake_does_not_replace_the_record_of_a_peer(machine: Machine) -> No
         node.peers.record_position(2, 11, (3, 500))
         node.peers.process_hello(hello)
         node.peers.record_position(2, 13, ZERO_POSITION)
-        assert node.sync_marker.read(2) == (11, (3, 500))
+        assert node.base.sync_marker.read(2) == (11, (3, 500))
 
 
 def test_log_that_has_lost_its_lineage_file_is_current(machine: Machine) -> None:

@@ -270,7 +270,7 @@ def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run, monkeypatch:
         state = node.queues.replicas[node.metadata.state.queue("/", "q").group].state
         await until(lambda: not (state.messages or node.queues.unsnapshotted))
         assert state.kept == 0
-        node.snapshots.check(node.scheduler.now(), is_disk_low=True)
+        node.replicas.snapshots.check(node.scheduler.now(), is_disk_low=True)
         assert state.kept == 1
 
     run(scenario)
@@ -307,7 +307,7 @@ def test_dead_letters_do_not_fill_the_disk(
     async def scenario(broker: Broker) -> None:
         node, other, client = broker.node, await connect(broker, "other"), await connect(broker)
         log, names = node.replication.log, [f"dead{number}" for number in range(target_count)]
-        monkeypatch.setattr(type(log), "free_bytes", lambda self: 40 * MIB - node.shares.disk.used)
+        monkeypatch.setattr(type(log), "free_bytes", lambda self: 40 * MIB - node.clients.shares.disk.used)
         for name in names:
             await client.call(m.QueueDeclare(name, durable=True), m.QueueBind(name, "amq.fanout"))
         arguments = {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.fanout"}

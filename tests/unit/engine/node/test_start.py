@@ -36,7 +36,7 @@ def test_new_log_is_not_mistaken_for_a_lost_one(tmp_path: Path, monkeypatch: pyt
         node = Node(config, config.nodes[0], asyncio.get_running_loop())
         incomplete = node.replication.is_incomplete
         await asyncio.to_thread(node.replication.log.close)
-        node.sync_marker.close()
+        node.base.sync_marker.close()
         assert not incomplete
 
     asyncio.run(run())

@@ -388,7 +388,7 @@ class Recipients:
         if (backlog := self.backlogs.get(key)) is not None:
             limits.count_discards("maxlen", backlog.positions.size)
         self.discard(key, self._state.next_position)
-        for consumer in self._consumers.get(key, ()):
+        for consumer in list(self._consumers.get(key, ())):
             limits.purge(dispatcher.settle(consumer.key, list(consumer.unsettled.runs())))
             limits.revoked.append(consumer)
 

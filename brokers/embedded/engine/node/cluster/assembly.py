@@ -1,0 +1,121 @@
+"""Builds the lowest layer of a node: its membership in the cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from brokers.embedded.engine.core.lease import TopologyLease
+from brokers.embedded.engine.core.memory import MemoryBudget
+from brokers.embedded.engine.core.metadata.events import Event
+from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.node.clocks import SteadyClock, boot_time_ns
+from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
+from brokers.embedded.engine.node.cluster.locator import PeerLocator
+from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder, metadata_log_status
+from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.cluster.peers import LEASE, Peers
+from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
+from brokers.embedded.engine.node.layers import ClusterComponents
+from brokers.embedded.engine.node.local_node import Credentials, LocalNode
+from brokers.embedded.engine.node.scheduler import Phase, Scheduler
+from brokers.embedded.engine.node.site_guard import SiteGuard
+from brokers.embedded.engine.storage.errors import LogFull
+from brokers.embedded.engine.storage.sync_marker import SyncMarker
+
+_log = logging.getLogger(__name__)
+
+
+class ClusterAssembly:
+    """The log, the metadata, the peer connections and the topology lease. The callbacks lead to higher layers."""
+
+    def __init__(
+        self,
+        local: LocalNode,
+        scheduler: Scheduler,
+        memory: MemoryBudget,
+        *,
+        on_event: Callable[[Event], None],
+        on_own_change: Callable[..., None],
+        run_with_token: Callable[..., Awaitable[object]],
+    ) -> None:
+        me = local.me
+        self.credentials = credentials = Credentials(local.config)
+        data_dir = local.config.data_dir(me.name)
+        self.sync_marker = SyncMarker(data_dir.with_name(f"{me.name}.synced"))
+        clock = SteadyClock(self.sync_marker)
+        metadata = Metadata()
+        replication = Replication(
+            me.id,
+            local.boot,
+            data_dir / "log",
+            scheduler.loop,
+            self.sync_marker,
+            wake=scheduler.wake,
+            on_failure=partial(_on_log_failure, scheduler),
+            peer_ids=[node.id for node in local.config.nodes if node.id != me.id],
+            scale_buffer=memory.scale_buffer,
+        )
+        memory.add_cache(replication.log.resize_caches)
+        scheduler.add_work_source(lambda: replication.has_work or replication.has_unwritten_records)
+        peers = Peers(
+            me,
+            local.boot,
+            local.config.cluster_id,
+            credentials.secrets,
+            self.sync_marker,
+            clock,
+            replication.reportable_position,
+            lambda: metadata.state.format,
+            credentials.tls,
+            on_peer_record=replication.check_peer_record,
+            scale_buffer=memory.scale_buffer,
+        )
+        peers.trust(local.config.rotating_certificates())
+        scheduler.on_tick(Phase.RAFT, lambda: replication.tick(scheduler.now()), peers.tick)
+        scheduler.on_tick(
+            Phase.SLOW_CHECKS,
+            lambda: clock.check(
+                peers.connections, not metadata.state.by_group, metadata.state.site.clock_offset_ms
+            ),
+        )
+        guard = SiteGuard(metadata)
+        scheduler.on_tick(Phase.LEASE, guard.tick)
+        lease = TopologyLease(
+            me.id,
+            send=lambda node, frame: peers.send(node, LEASE, [frame]),
+            clock=lambda: boot_time_ns() / 1e9,
+            log_status=partial(metadata_log_status, replication),
+            members=lambda: metadata.state.nodes.keys(),
+        )
+        scheduler.on_tick(Phase.LEASE, lease.tick)
+        directory = ClusterDirectory(metadata, local, peers)
+        calls = RpcDispatcher(metadata, local, directory, peers, lease, scheduler, run_with_token)
+        self.components = cluster = ClusterComponents(
+            local, scheduler, clock, metadata, replication, peers, directory, lease, calls, guard
+        )
+        self.forwarder = MetadataForwarder(cluster)
+        self.service = MetadataService(
+            metadata,
+            local.boot,
+            forward=self.forwarder.forward,
+            on_event=on_event,
+            on_own_change=on_own_change,
+        )
+        scheduler.on_tick(Phase.REQUESTS, lambda: self.service.tick(scheduler.now()))
+        self.locator = PeerLocator(cluster, credentials)
+        self.disks = disks = SlowDiskDetector()
+        log = replication.log
+        scheduler.on_tick(
+            Phase.SLOW_CHECKS, lambda: disks.record_sample(me.id, log.stalled_for(scheduler.now()))
+        )
+
+
+def _on_log_failure(scheduler: Scheduler, error: Exception) -> None:
+    if isinstance(error, LogFull):
+        _log.error("%s", error)
+    else:
+        scheduler.fail(error)
