@@ -224,7 +224,7 @@ def test_lost_data_of_unknown_group_blocks_voting_in_all_groups(tmp_path: Path, 
         (folder / "00000001.log").write_bytes(b"\xa5" * 10_000)
     loop = asyncio.new_event_loop()
     node = Node(config, config.nodes[0], loop)
-    node.replicas.store.create_replica(
+    node.maintenance.replica_store.create_replica(
         QueueInfo("/", "q", True, False, None, {}, 1, (1, 2, 3)), Membership.of([1, 2, 3])
     )
     multi = node.replication.multi

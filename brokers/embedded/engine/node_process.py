@@ -18,7 +18,7 @@ from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.links.api import LinksApi
 from brokers.embedded.engine.management.assembly import ManagementAssembly
-from brokers.embedded.engine.node.assembly import ReplicaAssembly
+from brokers.embedded.engine.node.assembly import MaintenanceAssembly
 from brokers.embedded.engine.node.cluster.applier import Applier
 from brokers.embedded.engine.node.cluster.assembly import ClusterAssembly
 from brokers.embedded.engine.node.cluster.peer_dispatcher import PeerDispatcher
@@ -80,23 +80,28 @@ class Node:
         self.clients = clients = MessagingAssembly(base, self.memory, listener_config)
         cluster, messaging = base.components, clients.components
         self.mqtt = MqttSessions(cluster, messaging, clients.listener, clients.lost_nodes)
-        self.replicas = replicas = ReplicaAssembly(base, clients, default_access, scan_interval_s)
+        self.maintenance = maintenance = MaintenanceAssembly(base, clients, default_access, scan_interval_s)
         self.links = LinksApi(cluster, messaging, clients.listener)
-        self.sites = SiteApi(cluster, messaging, base.credentials, replicas.snapshots)
+        self.sites = SiteApi(cluster, messaging, base.credentials, maintenance.snapshots)
         self.metadata, self.replication, self.peers = cluster.metadata, cluster.replication, cluster.peers
         self.clock, self.lease, self.calls = cluster.clock, cluster.lease, cluster.calls
         self.queues, self.sockets, self.alarms = messaging.queues, messaging.sockets, messaging.alarms
         self.service, self.listener = base.service, clients.listener
         self.broker: NodeBroker = messaging.broker
-        self.applier: Applier = replicas.applier
+        self.applier: Applier = maintenance.applier
 
-        replicas.startup.recover()  # Replays the log, so all extensions of queues must be installed.
+        maintenance.startup.recover()  # Replays the log, so all extensions of queues must be installed.
         management: ManagementAssembly = ManagementAssembly(
-            base, clients, replicas, self.sites.lookup_secret, request_shutdown
+            base, clients, maintenance, self.sites.lookup_secret, request_shutdown
         )
         self.view, self.api, self.control = management.view, management.api, management.control
         self.peers.handler = PeerDispatcher(
-            cluster, self.queues, replicas.machines, clients.replies, base.forwarder, on_json=self.api.on_json
+            cluster,
+            self.queues,
+            maintenance.machines,
+            clients.replies,
+            base.forwarder,
+            on_json=self.api.on_json,
         )
 
     # -- startup and shutdown -------------------------------------------------------------------------
@@ -113,12 +118,12 @@ class Node:
             self.scheduler.run_ticks(),
             self.base.credentials.join_secret.follow_file(),
             self.base.locator.run(),
-            self.replicas.disk_scan.run(),
+            self.maintenance.disk_scan.run(),
         ):
             self._tasks.append(self.scheduler.loop.create_task(work))
             self._tasks[-1].add_done_callback(self.scheduler.fail_on_error)
         self.scheduler.wake()
-        await self.replicas.startup.join()
+        await self.maintenance.startup.join()
         await self.sites.contact_before_serving()
         if self.metadata.state.site.is_writable:  # A standby has the definitions of its primary.
             await self._definitions.run(self.calls.call)
@@ -152,7 +157,7 @@ class Node:
         await self.peers.close()
         # The loop keeps running while the log closes, and nothing may be appended from here on.
         self._is_closing = True
-        self.replicas.repairs.stop()
+        self.maintenance.repairs.stop()
         for task in self._tasks:
             task.cancel()
         await asyncio.to_thread(self.replication.log.close)
@@ -161,7 +166,7 @@ class Node:
         """Transfer as many leaderships to other nodes as possible within ``timeout_s``."""
         deadline = self.scheduler.now() + timeout_s
         groups = (METADATA_GROUP, *self.queues.replicas)
-        while self.scheduler.now() < deadline and self.replicas.draining.transfer_leaderships(
+        while self.scheduler.now() < deadline and self.maintenance.draining.transfer_leaderships(
             groups, len(groups), allow_any_voter=True
         ):
             self.scheduler.wake()

@@ -29,12 +29,12 @@ async def lose_log_end(world: World) -> None:
     await (await start(world)).declare("orders", {})
     await world.shut_down("node1")
     await (await start(world)).declare("invoices", {})
-    assert not world.nodes["node1"].replicas.repairs.data_loss
+    assert not world.nodes["node1"].maintenance.repairs.data_loss
     world.kill("node1")
     for path in (world.config.data_dir("node1") / "log").glob("00000002.*"):
         path.unlink()
     await start(world)
-    assert world.nodes["node1"].replicas.repairs.data_loss
+    assert world.nodes["node1"].maintenance.repairs.data_loss
 
 
 async def lose_entry_ahead_of_replica(world: World) -> None:
@@ -53,7 +53,7 @@ async def lose_entry_ahead_of_replica(world: World) -> None:
     await world.call("salvage_queue", {"vhost": "/", "name": "orders"})
     await world.until(world.is_in_sync, "all replicas are in sync")
     await world.until(
-        lambda: not any(node.replicas.repairs.data_loss for node in world.nodes.values()),
+        lambda: not any(node.maintenance.repairs.data_loss for node in world.nodes.values()),
         "no loss is reported",
     )
     assert await client.declare("orders", {}) == 2

@@ -33,7 +33,7 @@ async def run(world: World, scenario: str) -> None:
         await asyncio.sleep(2)
 
     async def change(name: str, command: commands.Command) -> None:
-        await world.nodes[name].replicas.startup._commit(command)
+        await world.nodes[name].maintenance.startup._commit(command)
         await asyncio.sleep(3)  # Longer than a lease, as the acknowledgement of the change would be.
 
     snapshots.METADATA_SNAPSHOT_ENTRIES = 1

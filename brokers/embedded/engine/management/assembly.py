@@ -38,7 +38,7 @@ from brokers.embedded.engine.management.salvage import SalvageApi
 from brokers.embedded.engine.management.tails import TailsApi
 from brokers.embedded.engine.management.topology import TopologyApi
 from brokers.embedded.engine.management.traffic_control import TrafficControlApi
-from brokers.embedded.engine.node.assembly import ReplicaAssembly
+from brokers.embedded.engine.node.assembly import MaintenanceAssembly
 from brokers.embedded.engine.node.cluster.assembly import ClusterAssembly
 from brokers.embedded.engine.node.cluster.balancer import Balancer
 from brokers.embedded.engine.node.cluster.discovery import DiscoveryApi
@@ -55,13 +55,13 @@ class ManagementAssembly:
         self,
         base: ClusterAssembly,
         clients: MessagingAssembly,
-        replicas: ReplicaAssembly,
+        maintenance: MaintenanceAssembly,
         lookup_secret: SecretLookup,
         shutdown: Callable[[], None],
     ) -> None:
         layers = cluster, messaging = base.components, clients.components
-        queues, credentials, machines = messaging.queues, base.credentials, replicas.machines
-        draining, repairs, disk_scan = replicas.draining, replicas.repairs, replicas.disk_scan
+        queues, credentials, machines = messaging.queues, base.credentials, maintenance.machines
+        draining, repairs, disk_scan = maintenance.draining, maintenance.repairs, maintenance.disk_scan
         usage = UsageMeter(*layers)
         statistics = Statistics(*layers, clients.isolation, base.disks, draining, usage, repairs, disk_scan)
         self.view = view = ClusterRows(*layers, statistics, QueueRows(*layers))
@@ -69,8 +69,8 @@ class ManagementAssembly:
         cluster.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)
         client_rows, traffic = ClientRows(*layers), TrafficApi(*layers)
         nodes = NodesApi(*layers, machines, draining, Balancer(cluster, queues, base.disks), view)
-        scrub = Scrub(cluster, queues, replicas.store, replicas.memberships)
-        surplus = SurplusReplicas(cluster, queues, replicas.store)
+        scrub = Scrub(cluster, queues, maintenance.replica_store, maintenance.memberships)
+        surplus = SurplusReplicas(cluster, queues, maintenance.replica_store)
         self.api = NodeApi(*layers, machines, draining, view, nodes, scrub, surplus, shutdown, traffic)
         self.control = ControlServer(
             self.api,
@@ -101,11 +101,11 @@ class ManagementAssembly:
             ClientsApi(*layers, client_rows),
             ConsoleHostApi(*layers),
             DeadLetterSummaryApi(*layers),
-            DelayedApi(*layers, replicas.delays),
+            DelayedApi(*layers, maintenance.delays),
             DiscoveryApi(cluster.metadata, cluster.local, cluster.peers, cluster.lease),
-            ForcedRecoveryApi(*layers, replicas.store),
+            ForcedRecoveryApi(*layers, maintenance.replica_store),
             HistoryApi(*layers),
-            LogSource(*layers, replicas.snapshots),
+            LogSource(*layers, maintenance.snapshots),
             MessageGroupsApi(*layers),
             MessagesApi(*layers),
             MqttApi(*layers),

@@ -21,11 +21,11 @@ from brokers.embedded.engine.node.queues.replica_store import ReplicaStore
 from brokers.embedded.engine.node.scheduler import Phase
 
 
-class ReplicaAssembly:
+class MaintenanceAssembly:
     """The components that reclaim, verify and repair the log, and that react to commits and to queue events."""
 
     def __init__(
-        self, base: ClusterAssembly, clients: MessagingAssembly, access: DefaultAccess, scan_interval_s: float
+        self, base: ClusterAssembly, clients: MessagingAssembly, access: DefaultAccess, scan_interval_s: int
     ) -> None:
         cluster, service, messaging = base.components, base.service, clients.components
         local, scheduler, metadata = cluster.local, cluster.scheduler, cluster.metadata
@@ -43,7 +43,7 @@ class ReplicaAssembly:
         scan_file = local.config.data_dir(local.me.name) / "log" / "scan"
         self.disk_scan = DiskScan(metadata, log, scan_file, scan_interval_s)
 
-        self.store = store = ReplicaStore(cluster, queues)
+        self.replica_store = store = ReplicaStore(cluster, queues)
         self.memberships = memberships = Memberships(cluster, service, queues, store)
         self.machines = machines = Machines(cluster, messaging.committer, base.credentials)
         self.draining = Draining(cluster, messaging)

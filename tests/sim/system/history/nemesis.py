@@ -215,7 +215,10 @@ class Nemesis:
     def replicas(self, queue: str) -> list[str]:
         node = self._world.nodes[self._names[0]]
         return sorted(
-            map(node.directory.node_name, node.service.metadata.state.vhosts["/"].queues[queue].replicas)
+            map(
+                node.base.components.directory.node_name,
+                node.service.metadata.state.vhosts["/"].queues[queue].replicas,
+            )
         )
 
     def _leader(self, queue: str | None) -> str:

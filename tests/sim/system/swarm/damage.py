@@ -114,7 +114,7 @@ class DiskDamage:
 
     def is_metadata_loss_reported(self) -> bool:
         is_reported = any(
-            str(METADATA_GROUP) in n.replicas.repairs.data_loss for n in self._world.nodes.values()
+            str(METADATA_GROUP) in n.maintenance.repairs.data_loss for n in self._world.nodes.values()
         )
         return is_reported and METADATA_GROUP in self._destroyed_groups
 

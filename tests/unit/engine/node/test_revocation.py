@@ -98,7 +98,7 @@ def test_a_reply_address_is_unreachable_from_another_virtual_host(run: Run) -> N
     async def scenario(broker: Broker) -> None:
         client, outsider = await broker.connect(), Client(broker.node)
         await client.call(m.BasicConsume(DIRECT_REPLY_TO, "tag", no_ack=True))
-        address = broker.node.replies.address(client.socket.connection.channels[1])
+        address = broker.node.clients.replies.address(client.socket.connection.channels[1])
         await broker.call("set_vhost", name="v")
         await broker.call("set_permissions", vhost="v", user="guest", configure="", write=".*", read="")
         outsider.send(
@@ -287,12 +287,12 @@ def test_an_outdated_node_holds_deliveries(
         if receiver != "get":
             await client.call(m.BasicConsume("q" if receiver == "consumer" else DIRECT_REPLY_TO, no_ack=True))
         if receiver == "reply":
-            key = broker.node.replies.address(connection.channels[1])
+            key = broker.node.clients.replies.address(connection.channels[1])
         with monkeypatch.context() as patch:
             patch.setattr(TopologyLease, "is_current", lambda self: False)
             # The queue's leader continues, as if it were on another node.
             patch.setattr(broker.node.queues, "has_outdated_settings", lambda group: False)
-            patch.setattr(broker.node.replies, "_is_current", lambda: False)
+            patch.setattr(broker.node.clients.replies, "_is_current", lambda: False)
             await publisher.call(m.ConfirmSelect())
             publisher.send(publish(1, routing_key=key))
             await publisher.expect(m.BasicAck)

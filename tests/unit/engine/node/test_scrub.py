@@ -66,7 +66,7 @@ def test_a_queue_may_be_deleted_while_its_replicas_are_compared(tmp_path: Path) 
 
         class SlowScrub(Scrub):
             async def _hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
-                node.replicas.store.drop_replica(info.group)
+                node.maintenance.replica_store.drop_replica(info.group)
                 return {1: "a", 2: "b", 3: "b"}
 
         await assemble(

@@ -270,7 +270,7 @@ def test_a_low_disk_releases_the_history_of_an_idle_queue(run: Run, monkeypatch:
         state = node.queues.replicas[node.metadata.state.queue("/", "q").group].state
         await until(lambda: not (state.messages or node.queues.unsnapshotted))
         assert state.kept == 0
-        node.replicas.snapshots.check(node.scheduler.now(), is_disk_low=True)
+        node.maintenance.snapshots.check(node.scheduler.now(), is_disk_low=True)
         assert state.kept == 1
 
     run(scenario)

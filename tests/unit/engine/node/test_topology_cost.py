@@ -38,7 +38,7 @@ def test_metadata_snapshots_become_rarer_as_queues_are_added(
         first_indexes = set()
         for number in range(80):
             await declare(node, f"q{number}")
-            node.replicas.snapshots.check(node.scheduler.now())
+            node.maintenance.snapshots.check(node.scheduler.now())
             first_indexes.add(node.replication.multi.status(METADATA_GROUP).first)
         assert 3 <= len(first_indexes) <= 8  # A fixed interval would give 20.
         await node.stop()
