@@ -49,7 +49,8 @@ def prepare_leader(
     site: Site, clock: Callable[[], int], info: QueueInfo | None, state: QueueState
 ) -> tuple[type[QueueLeader], list[bytes]]:
     """Select a queue's leader by the role of its site. See ``LeaderFactory``."""
-    if not site.is_writable if info is None else site.is_read_only(info):
+    is_read_only = not site.is_writable if info is None else site.is_read_only(info)
+    if is_read_only:
         return StandbyLeader, []
     payloads: list[bytes] = []
     is_forced = False
