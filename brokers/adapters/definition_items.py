@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.definitions import SECTIONS as SECTIONS
 from brokers.embedded.engine.control.definitions import Definitions as Definitions
 from brokers.embedded.engine.control.definitions import Item as Item
@@ -52,7 +52,7 @@ def missing_password(item: Item) -> Iterator[Omission]:
         )
 
 
-def extract_policies(items: Iterable[Item]) -> list[Policy]:
+def extract_policies(items: Iterable[Item]) -> list[PolicyRow]:
     return [policy for item in items if (policy := item.policy)]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import default_vhost
 from brokers.text.translatable import gettext as _
@@ -87,7 +87,9 @@ def find_local_vhost(uri: str, component: str, link_vhost: str) -> str | None:
     return (parsed.vhost or default_vhost(component, link_vhost)) if parsed.is_local else None
 
 
-def find_missing_upstreams(policies: Iterable[Policy], defined: Container[tuple[str, str]]) -> Iterator[Link]:
+def find_missing_upstreams(
+    policies: Iterable[PolicyRow], defined: Container[tuple[str, str]]
+) -> Iterator[Link]:
     """Yield a failed link for each policy whose (vhost, upstream) is not defined. Brokers report no link for it."""
     for policy in policies:
         name = policy.definition.get("federation-upstream")

@@ -14,6 +14,8 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
+from brokers.adapters.control.mqtt import RETAINED_QUEUE, Mqtt, MqttSessionDetails, RetainedPage
+from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import SourceKey
@@ -30,10 +32,8 @@ from brokers.adapters.interfaces.messages import (
     MessageSearch,
     SearchGap,
 )
-from brokers.adapters.interfaces.mqtt import RETAINED_QUEUE, Mqtt, MqttSessionDetails, RetainedPage
 from brokers.adapters.interfaces.retained import History, OutcomeFilter, Retained, Selection, SelectionResult
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
-from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.adapters.proxy import override
 from brokers.adapters.types import QueueKey
 from brokers.bodies.bounded_json import MAX_CHARS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of, strictest_behavior
 from brokers.adapters.types import Queue
@@ -30,13 +30,13 @@ class PredictedLoss:
         return bool(self.dropped or self.expired or self.unused_for is not None)
 
 
-def matching_queues(matcher: PolicyMatcher, policy: Policy, queues: Iterable[Queue]) -> list[Queue]:
+def matching_queues(matcher: PolicyMatcher, policy: PolicyRow, queues: Iterable[Queue]) -> list[Queue]:
     """Return the queues that ``policy`` may match, even if another policy takes precedence."""
     return [queue for queue in queues if matcher.applies(policy, queue) is not False]
 
 
 def predict_losses(
-    matcher: PolicyMatcher, queues: Iterable[Queue], before: Sequence[Policy], after: Sequence[Policy]
+    matcher: PolicyMatcher, queues: Iterable[Queue], before: Sequence[PolicyRow], after: Sequence[PolicyRow]
 ) -> list[PredictedLoss]:
     """Return the messages that ``queues`` could lose if the policies change from ``before`` to ``after``."""
     losses = []

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 
-from brokers.adapters.queue_behavior import to_engine_policy
 from brokers.adapters.types import Queue
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds, merge_definitions
 
 Definition = Mapping[str, object]
@@ -19,26 +18,26 @@ class PolicyMatcher:
     Only the key and the type of a queue are read, so it does not need to exist yet.
     """
 
-    def applies(self, policy: Policy, queue: Queue) -> bool | None:
+    def applies(self, policy: PolicyRow, queue: Queue) -> bool | None:
         """Return whether ``policy`` matches ``queue`` regardless of other policies, or None if that is unknown."""
-        return policy.vhost == queue.vhost and to_engine_policy(policy).applies_to(
-            queue.name, *apply_to_kinds(queue.type)
-        )
+        return policy.vhost == queue.vhost and policy.applies_to(queue.name, *apply_to_kinds(queue.type))
 
-    def select(self, queue: Queue, policies: Iterable[Policy], *, operator: bool) -> Policy | None:
+    def select(self, queue: Queue, policies: Iterable[PolicyRow], *, operator: bool) -> PolicyRow | None:
         """Return the policy, or the operator policy, that takes precedence among those that certainly match."""
         matching = (
             policy for policy in policies if policy.operator == operator and self.applies(policy, queue)
         )
-        return min(matching, key=lambda policy: to_engine_policy(policy).precedence, default=None)
+        return min(matching, key=lambda policy: policy.precedence, default=None)
 
     def possible_policies(
-        self, queue: Queue, policies: Sequence[Policy], *, operator: bool
-    ) -> list[Policy | None]:
+        self, queue: Queue, policies: Sequence[PolicyRow], *, operator: bool
+    ) -> list[PolicyRow | None]:
         """Return each policy that the broker may apply to ``queue``, starting with the result of ``select``."""
         return [self.select(queue, policies, operator=operator)]
 
-    def possible_pairs(self, queue: Queue, policies: Sequence[Policy]) -> list[tuple[Definition, Definition]]:
+    def possible_pairs(
+        self, queue: Queue, policies: Sequence[PolicyRow]
+    ) -> list[tuple[Definition, Definition]]:
         """Return each pair of (policy, operator policy) definitions that may apply to ``queue``; at least one."""
         regular, operator = (
             [
@@ -49,10 +48,10 @@ class PolicyMatcher:
         )
         return list(product(regular, operator))
 
-    def possible_definitions(self, queue: Queue, policies: Sequence[Policy]) -> list[Definition]:
+    def possible_definitions(self, queue: Queue, policies: Sequence[PolicyRow]) -> list[Definition]:
         """Return each effective definition (a policy merged with an operator policy) that ``queue`` may have."""
         return [merge_definitions(*pair) for pair in self.possible_pairs(queue, policies)]
 
-    def definition(self, queue: Queue, policies: Sequence[Policy]) -> Definition:
+    def definition(self, queue: Queue, policies: Sequence[PolicyRow]) -> Definition:
         """Return the merged definition of the selected policy and operator policy."""
         return self.possible_definitions(queue, policies)[0]

@@ -6,8 +6,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from brokers.adapters.types import Queue
-from brokers.embedded.engine.control.definition_rows import Policy
-from brokers.embedded.engine.core.metadata import policies as model
 from brokers.embedded.engine.core.queue.priorities import MAX_NORMAL_PRIORITY
 from brokers.embedded.engine.core.queue.settings import UNLIMITED, Overflow, QueueSettings, resolve_settings
 
@@ -91,8 +89,3 @@ def strictest_behavior(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
 def lowest_limit(limits: Iterable[int | None]) -> int | None:
     """Return the lowest of ``limits``, where None means unlimited."""
     return min((limit for limit in limits if limit is not None), default=None)
-
-
-def to_engine_policy(policy: Policy) -> model.Policy:
-    """Convert a policy to the embedded broker's ``Policy`` class, which can be matched against queue names."""
-    return model.Policy(policy.name, policy.pattern, policy.apply_to, policy.priority, policy.definition)

@@ -17,7 +17,6 @@ def diagnose_migration_history(connection: BaseDatabaseWrapper) -> str | None:
         return None
     return (
         f"The console's database {connection.settings_dict['NAME']} is from a development version and cannot be "
-        "migrated. It was not changed. For SQLite, set MQ_BACKUP_KEY and run 'mqconsole console_database backup' "
-        "with that version, move the database to another directory, and run 'mqconsole console_database restore' "
-        "with this version. For PostgreSQL, set DATABASE_URL to an empty database."
+        "migrated. It was not changed. Start with an empty one: move the SQLite database to another directory, or "
+        "set DATABASE_URL to an empty PostgreSQL database. The cluster's queues and definitions are not affected."
     )

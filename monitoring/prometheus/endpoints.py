@@ -13,7 +13,7 @@ from django.db import Error
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import Channel, Connection
-from brokers.adapters.interfaces.topology import Exchange
+from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.adapters.listing import Listing, Query
 from brokers.adapters.types import Node, Queue, Replica
 from brokers.embedded.http_api.prometheus.exporter import OBJECT_FAMILIES, Exporter
@@ -160,11 +160,11 @@ class ClusterExporter(Exporter):
     def _client_labels(self, client: Connection | Channel, **labels: str) -> Labels:
         return self._labels(node=client.node, vhost=client.vhost, user=client.user, **labels)
 
-    def _exchanges(self) -> Labeled[Exchange]:
+    def _exchanges(self) -> Labeled[ExchangeRow]:
         rows = self._read("exchange", self._list_busiest_exchanges)
         return [(row, self._labels(vhost=row.vhost, exchange=row.name)) for row in rows]
 
-    def _list_busiest_exchanges(self) -> list[Listing[Exchange]]:
+    def _list_busiest_exchanges(self) -> list[Listing[ExchangeRow]]:
         topology = self._cluster.adapter().topology()
         listings = [
             topology.exchanges_with_statistics(

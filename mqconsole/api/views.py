@@ -10,7 +10,7 @@ from typing import Any, Final
 from ninja import Query, Router
 from pydantic import BaseModel, Field
 
-from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite
+from brokers.adapters.control.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.statistics import total
 from brokers.adapters.types import DiscardReason, Queue, ResourceOwner, Restriction, SiteRole

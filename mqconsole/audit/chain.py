@@ -199,8 +199,6 @@ def _verify_events(
             event_details = {
                 name: value for name, value in event.parsed_details.items() if name != REQUEST_ID_KEY
             }
-            if "who" in event_details:  # from a backup that ``pre_release_database`` has converted
-                event_details["user"] = event_details.pop("who")
             states[event.operation] = event.kind, event_details
         previous, expected = event.digest, event.seq + 1
         verification.count += 1

@@ -18,8 +18,8 @@ from playwright.sync_api import Browser, BrowserContext, Page, ViewportSize, exp
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import Permission
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.harness import Cluster
@@ -61,8 +61,8 @@ def hostile_objects(cluster: Cluster) -> Iterator[None]:
     try:
         administration.set_vhost(NAME, description=NAME)
         administration.set_user(NAME, password=PASSWORD, tags=())
-        administration.set_permission(Permission(NAME, NAME, ".*", ".*", ".*"))
-        administration.set_policy(Policy(NAME, NAME, ".*", definition={"max-length": 1000}))
+        administration.set_permission(PermissionRow(".*", ".*", ".*", user=NAME, vhost=NAME))
+        administration.set_policy(PolicyRow(NAME, ".*", vhost=NAME, definition={"max-length": 1000}))
         with pika.BlockingConnection(parameters) as connection:
             _fill(connection.channel())
             yield

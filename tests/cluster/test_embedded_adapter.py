@@ -7,8 +7,8 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.administration import Administration, Permission, TopicPermission
-from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
+from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
+from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import Query
 from brokers.adapters.types import CONSOLE_VHOST
 from tests.cluster.clients import channel_on
@@ -26,8 +26,8 @@ def test_topology_is_declared_listed_and_deleted(adapter: EmbeddedCluster) -> No
     topology.declare_exchange(Exchange("/", "t.in", "topic", arguments={"alternate-exchange": "t.out"}))
     topology.declare_exchange(Exchange("/", "t.out", "fanout"))
     bindings = [
-        Binding("/", "t.in", "queue", "t.q", "orders.#", {"note": "x"}),
-        Binding("/", "t.in", "exchange", "t.out", "copies"),
+        Binding("/", "t.in", ResourceKind.QUEUE, "t.q", "orders.#", {"note": "x"}),
+        Binding("/", "t.in", ResourceKind.EXCHANGE, "t.out", "copies"),
     ]
     for binding in bindings:
         topology.bind(binding)
@@ -41,7 +41,7 @@ def test_topology_is_declared_listed_and_deleted(adapter: EmbeddedCluster) -> No
     assert ([row.name for row in page.rows], page.total) == (["t.in"], 9)
     from_in = topology.bindings("/", source="t.in", query=Query(sort="routing_key", descending=True))
     assert list(from_in.rows) == bindings
-    assert list(topology.bindings("/", destination=("queue", "t.q")).rows) == bindings[:1]
+    assert list(topology.bindings("/", destination=(ResourceKind.QUEUE, "t.q")).rows) == bindings[:1]
     assert topology.bindings("/", query=Query(search="ORDERS")).total == 1
     with pytest.raises(RequestRejected, match="in use"):
         topology.delete_exchange("/", "t.in", if_unused=True)
@@ -73,9 +73,16 @@ def test_effective_policy_is_reported_with_its_origin(cluster: Cluster, adapter:
     topology, administration = adapter.topology(), adapter.administration()
     topology.declare_queue("/", "p.q", arguments={"x-max-length": 50})
     policies = [
-        Policy("/", "strong", "^p\\.", "queues", 9, {"max-length": 20, "dead-letter-exchange": "amq.fanout"}),
-        Policy("/", "weak", "^p", "all", 1, {"max-length": 1}),
-        Policy("/", "bound", "^p", "queues", 0, {"max-length": 5}, operator=True),
+        PolicyRow(
+            "strong",
+            "^p\\.",
+            "queues",
+            9,
+            {"max-length": 20, "dead-letter-exchange": "amq.fanout"},
+            vhost="/",
+        ),
+        PolicyRow("weak", "^p", "all", 1, {"max-length": 1}, vhost="/"),
+        PolicyRow("bound", "^p", "queues", 0, {"max-length": 5}, vhost="/", operator=True),
     ]
     for policy in policies:
         administration.set_policy(policy)
@@ -89,7 +96,7 @@ def test_effective_policy_is_reported_with_its_origin(cluster: Cluster, adapter:
     ]
     settings = {row.name: row for row in effective.settings}
     assert (settings["max-length"].value, settings["max-length"].origin) == (5, "operator policy")
-    assert settings["max-length"].origins == (
+    assert settings["max-length"].sources == (
         ("operator policy", 5),
         ("policy", 20),
         ("argument", 50),
@@ -97,7 +104,9 @@ def test_effective_policy_is_reported_with_its_origin(cluster: Cluster, adapter:
     queue_counts = {row.name: row.queues for row in topology.policies("/")}
     assert queue_counts == {"strong": 1, "weak": 0, "bound": 1}
     with pytest.raises(RequestRejected, match="operator policy"):
-        administration.set_policy(Policy("/", "x", ".*", definition={"queue-mode": "lazy"}, operator=True))
+        administration.set_policy(
+            PolicyRow("x", ".*", vhost="/", definition={"queue-mode": "lazy"}, operator=True)
+        )
     for policy in policies:
         administration.delete_policy("/", policy.name, operator=policy.operator)
     assert topology.policies() == ()
@@ -116,8 +125,8 @@ def test_route_preview_reports_path_and_dead_letter_target(adapter: EmbeddedClus
         "r.q",
         arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "r.dead"},
     )
-    topology.bind(Binding("/", "r.in", "exchange", "r.headers", "a.*"))
-    topology.bind(Binding("/", "r.headers", "queue", "r.q", "", {"kind": "order"}))
+    topology.bind(Binding("/", "r.in", ResourceKind.EXCHANGE, "r.headers", "a.*"))
+    topology.bind(Binding("/", "r.headers", ResourceKind.QUEUE, "r.q", "", {"kind": "order"}))
     routed = topology.route("/", "r.in", "a.b", {"kind": "order"})
     (reached,) = routed.reached
     assert reached.queue == "r.q"
@@ -193,15 +202,19 @@ def test_users_vhosts_and_permissions(cluster: Cluster, adapter: EmbeddedCluster
     administration.set_tracing("shop", True)
     assert administration.set_user("clara", password="first", tags=["monitoring"])
     assert not administration.set_user("clara", password="second")
-    administration.set_permission(Permission("clara", "shop", "^c", ".*", ""))
-    administration.set_topic_permission(TopicPermission("clara", "shop", "amq.topic", "^n", "^n"))
+    administration.set_permission(PermissionRow("^c", ".*", "", user="clara", vhost="shop"))
+    administration.set_topic_permission(
+        TopicPermissionRow("^n", "^n", user="clara", vhost="shop", exchange="amq.topic")
+    )
     shop = next(row for row in administration.vhosts() if row.name == "shop")
     assert (shop.description, shop.tags, shop.limits["max-queues"]) == ("for tests", ("a", "b"), 7)
     assert shop.limits.get("max-connections", -1) < 0
     assert shop.tracing
     clara = next(row for row in administration.users() if row.name == "clara")
     assert (clara.tags, clara.has_password) == (("monitoring",), True)
-    assert administration.permissions(user="clara") == (Permission("clara", "shop", "^c", ".*", ""),)
+    assert administration.permissions(user="clara") == (
+        PermissionRow("^c", ".*", "", user="clara", vhost="shop"),
+    )
     assert [row.exchange for row in administration.topic_permissions(vhost="shop")] == ["amq.topic"]
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320"):
         _clear_password_while_connected(cluster, administration)
@@ -233,11 +246,11 @@ def test_users_vhosts_and_permissions(cluster: Cluster, adapter: EmbeddedCluster
 def test_shared_administration_reports_the_nodes_errors_and_no_api_changes(adapter: EmbeddedCluster) -> None:
     administration = adapter.administration()
     with pytest.raises(NotFound, match="no user 'nobody'"):
-        administration.set_permission(Permission("nobody", "/"))
+        administration.set_permission(PermissionRow(user="nobody", vhost="/"))
     with pytest.raises(NotFound, match="vhost 'nowhere' not found"):
-        administration.set_policy(Policy("nowhere", "p", "^none$", definition={"max-length": 1}))
+        administration.set_policy(PolicyRow("p", "^none$", vhost="nowhere", definition={"max-length": 1}))
     with pytest.raises(RequestRejected, match="reserved for the console"):
-        administration.set_permission(Permission("guest", CONSOLE_VHOST))
-    administration.set_policy(Policy("/", "p", "^none$", definition={"max-length": 1}))
+        administration.set_permission(PermissionRow(user="guest", vhost=CONSOLE_VHOST))
+    administration.set_policy(PolicyRow("p", "^none$", vhost="/", definition={"max-length": 1}))
     administration.delete_policy("/", "p")
     assert [event for event in adapter.clients().queue_events(0) if event.resource == "policy"] == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.types import Queue, Replica
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
@@ -31,9 +31,9 @@ def test_policy_and_dead_letter_target_are_reported(cluster: Cluster, adapter: E
     before = adapter.queue("/", "told")
     assert (before.policy, before.operator_policy, before.dead_letter_exchange) == (None, None, None)
     definition = {"dead-letter-exchange": "", "dead-letter-routing-key": "graves"}
-    adapter.administration().set_policy(Policy("/", "told", "^told$", "queues", 3, definition))
+    adapter.administration().set_policy(PolicyRow("told", "^told$", "queues", 3, definition, vhost="/"))
     adapter.administration().set_policy(
-        Policy("/", "cap", "^told$", definition={"max-length": 9}, operator=True)
+        PolicyRow("cap", "^told$", vhost="/", definition={"max-length": 9}, operator=True)
     )
 
     def is_reported() -> bool:

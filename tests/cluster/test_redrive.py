@@ -17,7 +17,7 @@ from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.dead_letters import MessageSelector
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.features.dead_letters.operations import Discard, Redrive, RedriveParameters, resolve_selection
 from brokers.features.messages.operations.replay import ReplayOperation
@@ -424,7 +424,9 @@ def test_a_redrive_or_replay_that_would_overflow_its_destination_is_refused(clus
     adapter, row = EmbeddedCluster(cluster.config.home), models.Cluster(slug="local")
     dead, work = {"vhost": "/", "name": "dead11", "stop_after": None}, {"vhost": "/", "name": "work11"}
     assert not Redrive().plan(row, adapter, Redrive().load(dead)).refusal
-    adapter.administration().set_policy(Policy("/", "small", "^work11$", "queues", 0, {"max-length": 10}))
+    adapter.administration().set_policy(
+        PolicyRow("small", "^work11$", "queues", 0, {"max-length": 10}, vhost="/")
+    )
     for plan in (
         Redrive().plan(row, adapter, Redrive().load(dead)),
         Redrive().plan(row, adapter, Redrive().load({**dead, "exchange": "shop"})),

@@ -11,6 +11,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import without_link_resources
+from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.links.shovel import CHECKPOINT_INTERVAL_S
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster, free_port
@@ -68,7 +69,7 @@ def test_message_that_closes_the_destination_channel_is_kept(shovel: Shovel, clu
     shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 1})
     shovel.source.publish(range(5), user_id="guest")
     cluster.control.send(api.SetUser("mover", "secret"))
-    cluster.control.send(api.SetPermissions("mover", "/", ".*", ".*", ".*"))
+    cluster.control.send(api.SetPermissions(Permission(".*", ".*", ".*"), "mover", "/"))
     shovel.define(dest_uri=f"amqp://mover:secret@127.0.0.1:{shovel.source.port}")
     shovel.wait_for("error", "user_id")
     cluster.control.send(api.SetUser("mover", "secret", tags=["impersonator"]))
@@ -219,7 +220,7 @@ def define_as(shovel: Shovel, user: str) -> None:
 
 def test_only_an_administrators_shovel_keeps_the_user_id_of_others(shovel: Shovel, cluster: Cluster) -> None:
     cluster.control.send(api.SetUser("ben", "secret", tags=["administrator"]))
-    cluster.control.send(api.SetPermissions("ben", "/", ".*", ".*", ".*"))
+    cluster.control.send(api.SetPermissions(Permission(".*", ".*", ".*"), "ben", "/"))
     shovel.fill(0)
     define_as(shovel, "ben")
     shovel.source.publish([1], user_id="guest")
@@ -231,11 +232,11 @@ def test_only_an_administrators_shovel_keeps_the_user_id_of_others(shovel: Shove
 
 def test_shovel_has_only_the_access_of_its_owner(shovel: Shovel, cluster: Cluster) -> None:
     cluster.control.send(api.SetUser("anna", "secret", tags=["policymaker"]))
-    cluster.control.send(api.SetPermissions("anna", "/", "", ".*", ".*"))
+    cluster.control.send(api.SetPermissions(Permission("", ".*", ".*"), "anna", "/"))
     shovel.fill(1)
     define_as(shovel, "anna")
     assert shovel.destination.take(1) == [0]
-    cluster.control.send(api.SetPermissions("anna", "/", "", ".*", ""))
+    cluster.control.send(api.SetPermissions(Permission("", ".*", ""), "anna", "/"))
     shovel.wait_for("error", "refused for user 'anna'")
     shovel.source.uri = uri_of(shovel.source.port)
     define_as(shovel, "anna")

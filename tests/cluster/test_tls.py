@@ -12,6 +12,7 @@ import pika
 import pytest
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.core.metadata.topology import Permission
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -177,7 +178,7 @@ def test_links_verify_the_server_and_log_in_with_a_certificate(
 ) -> None:
     cert, key = authority.issue("/CN=link")
     tls_cluster.control.send(api.SetUser("CN=link"))
-    tls_cluster.control.send(api.SetPermissions("CN=link", "/", "", "", ""))
+    tls_cluster.control.send(api.SetPermissions(Permission("", "", ""), "CN=link", "/"))
     uri, trust = f"amqps://127.0.0.1:{tls_cluster.config.nodes[0].amqp - 1}", f"cacertfile={authority.cert}"
     errors = {
         "": "certificate verify failed",

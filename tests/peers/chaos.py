@@ -23,7 +23,7 @@ import pytest
 
 from brokers import adapters
 from brokers.adapters.errors import ClusterError, RequestRejected
-from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.features.moves import shovels
 from brokers.features.moves.planning import MOVE_PREFIX
@@ -297,7 +297,7 @@ def test_operations_finish_during_node_failures(
     administration = chaos.adapter.administration()
     for vhost in (VHOST, OTHER_VHOST):
         administration.set_vhost(vhost)
-        administration.set_permission(Permission("guest", vhost, ".*", ".*", ".*"))
+        administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
     rng = random.Random(seed)
     scenarios = [scenario(chaos) for scenario in rng.sample(SCENARIOS, len(SCENARIOS))]
     for scenario in scenarios:

@@ -13,7 +13,7 @@ import pytest
 from brokers import adapters
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.supervisor.background import start_in_background, stop_in_background
 from tests.bench.rabbitmq import OLDEST, REFERENCE, RabbitCluster, Release
@@ -156,7 +156,9 @@ def programs(
     """Clients with empty queues of each queue type."""
     if release is not OLDEST:
         # Since 4.0, quorum queues have a default delivery limit, and the console refuses to peek into those.
-        high_delivery_limit = Policy("/", "looks", "^letters-", "queues", -1, {"delivery-limit": 1_000_000})
+        high_delivery_limit = PolicyRow(
+            "looks", "^letters-", "queues", -1, {"delivery-limit": 1_000_000}, vhost="/"
+        )
         cluster.administration().set_policy(high_delivery_limit)
     clients = FailingClients(rabbit.ports[0], request.param)
     yield clients

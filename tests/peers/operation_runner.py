@@ -12,7 +12,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.adapters.interfaces.topology import Arguments, Binding, Exchange
+from brokers.adapters.interfaces.topology import Arguments, Binding, Exchange, ResourceKind
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation
@@ -123,7 +123,7 @@ class Trial:
     @property
     def binding(self) -> Binding:
         """The binding from the exchange to the queue."""
-        return Binding(self.vhost, self.kind, "queue", self.kind, "")
+        return Binding(self.vhost, self.kind, ResourceKind.QUEUE, self.kind, "")
 
     def count(self, name: str = "") -> int:
         """Return a queue's message count as an AMQP client sees it."""

@@ -20,9 +20,9 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, example, given, settings
 from hypothesis import strategies as st
 
-from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.messages.operations import replay
 from brokers.features.messages.operations.export import export_path
@@ -165,7 +165,7 @@ def virtual_host(slug: str, port: int, name: str) -> Iterator[VirtualHost]:
     row = Cluster.objects.get(slug=slug)
     administration = row.adapter().administration()
     administration.set_vhost(name)
-    administration.set_permission(Permission("guest", name, ".*", ".*", ".*"))
+    administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=name))
     try:
         yield VirtualHost(row, name, port)
     finally:
@@ -240,7 +240,9 @@ def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenar
         return
     apply_to = "quorum_queues" if kind == "convert-to-quorum" else "queues"
     is_operator = scenario.is_operator_policy and "overflow" not in scenario.policy
-    policy = Policy(destination.name, "limits", f"^{queue}$", apply_to, 0, scenario.policy, is_operator)
+    policy = PolicyRow(
+        "limits", f"^{queue}$", apply_to, 0, scenario.policy, vhost=destination.name, operator=is_operator
+    )
     destination.row.adapter().administration().set_policy(policy)
 
 

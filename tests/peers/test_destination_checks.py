@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.topology import Overflow, Policy
+from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.types import Queue
 from brokers.features.moves.planning import planned_queue
@@ -41,7 +41,7 @@ PCRE_PATTERNS = [r"^p0[[:punct:]]", r"^\Qp1.\E", "^(?<n>p2)", r"^p3\.\w+\z", "^(
 def set_policy(
     broker: Broker, name: str, pattern: str, definition: dict[str, Any], priority: int = 0
 ) -> None:
-    policy = Policy(broker.vhost, name, pattern, "queues", priority, definition)
+    policy = PolicyRow(name, pattern, "queues", priority, definition, vhost=broker.vhost)
     broker.row.adapter().administration().set_policy(policy)
 
 
@@ -127,7 +127,7 @@ def test_a_loss_that_the_preflight_misses_is_reported(
 ) -> None:
     monkeypatch.setattr(conservation, "_length_risk", lambda transfer: "")
     monkeypatch.setattr("brokers.features.moves.execution.free_capacity", lambda transfer: None)
-    policy = Policy(shop.vhost, "cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT)
+    policy = PolicyRow("cap", rf"^{QUEUE}\z", "quorum_queues", 0, LIMIT, vhost=shop.vhost)
     shop.row.adapter().administration().set_policy(policy)
     if kind == "redrive":
         shop.fill([], **{"x-queue-type": "quorum"})

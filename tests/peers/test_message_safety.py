@@ -20,7 +20,7 @@ from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.interfaces.messages import BrowseRefused
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.messages.operations import export, replay
@@ -69,7 +69,7 @@ class Broker:
         return int(self.channel.queue_declare(name, passive=True).method.message_count)
 
     def set_policy(self, queue: str, definition: dict[str, Any], operator: bool = False) -> None:
-        policy = Policy(self.vhost, queue, f"^{queue}$", "queues", 0, definition, operator)
+        policy = PolicyRow(queue, f"^{queue}$", "queues", 0, definition, vhost=self.vhost, operator=operator)
         self.row.adapter().administration().set_policy(policy)
 
     def plan(self, kind: str, name: str, **params: Any) -> Plan:

@@ -17,9 +17,9 @@ import pytest
 from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.shovels import PREFETCH
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost
@@ -205,9 +205,9 @@ def test_virtual_host_moves_with_all_its_contents_and_back(endpoints: tuple[Endp
     administration = embedded.row.adapter().administration()
     administration.set_vhost("moved")
     administration.set_user("ann", password="the password of ann")
-    administration.set_permission(Permission("ann", "moved", ".*", ".*", ".*"))
+    administration.set_permission(PermissionRow(".*", ".*", ".*", user="ann", vhost="moved"))
     policy = {"max-length": 9000, "retry-attempts": 3}  # RabbitMQ does not support retry-attempts
-    administration.set_policy(Policy("moved", "short", ".*", "queues", 1, policy))
+    administration.set_policy(PolicyRow("short", ".*", "queues", 1, policy, vhost="moved"))
     with channel_as_ann(embedded) as channel:
         channel.exchange_declare("news", "topic", durable=True)
         for name in ("one", "two"):

@@ -16,8 +16,8 @@ from paho.mqtt.client import Client as MqttClient
 from paho.mqtt.enums import CallbackAPIVersion
 
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import Permission
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.features.moves import shovels
@@ -73,7 +73,7 @@ class Broker:
 
     def limit(self, **definition: object) -> None:
         settings = {name.replace("_", "-"): value for name, value in definition.items()}
-        policy = Policy(self.vhost, "cap", ".*", "queues", 0, settings, operator=True)
+        policy = PolicyRow("cap", ".*", "queues", 0, settings, vhost=self.vhost, operator=True)
         self.row.adapter().administration().set_policy(policy)
 
     def plan(self, kind: str, **params: Any) -> Plan:
@@ -93,7 +93,7 @@ class Broker:
 def _broker(row: Cluster, port: int, vhost: str) -> Iterator[Broker]:
     administration = row.adapter().administration()
     administration.set_vhost(vhost)
-    administration.set_permission(Permission("guest", vhost, ".*", ".*", ".*"))
+    administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
     yield Broker(row, port, vhost)
     administration.delete_vhost(vhost)
 

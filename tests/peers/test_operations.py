@@ -25,9 +25,9 @@ from pika.exceptions import (
 
 from brokers import adapters
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.administration import Permission, TopicPermission
+from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
-from brokers.adapters.interfaces.topology import Exchange, Policy
+from brokers.adapters.interfaces.topology import ExchangeRow, PolicyRow
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.features.access.operations import find_vhost
@@ -116,7 +116,7 @@ def target_cluster(
         kind = adapters.EMBEDDED if name == "embedded" else adapters.RABBITMQ
         administration = adapters.connect(kind, options).administration()
         administration.set_vhost(VHOST)
-        administration.set_permission(Permission("guest", VHOST, ".*", ".*", ".*"))
+        administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=VHOST))
         yield name, options, supervised.nodes[0].amqp if name == "embedded" else rabbit.ports[0]
         administration.delete_vhost(VHOST)
 
@@ -264,7 +264,7 @@ def _(trial: Trial) -> None:
 def _(trial: Trial) -> None:
     here, there = trial.adapter.administration(), trial.other.adapter()
     here.set_vhost(trial.kind)
-    here.set_permission(Permission("guest", trial.kind, ".*", ".*", ".*"))
+    here.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=trial.kind))
     trial.adapter.topology().declare_queue(trial.kind, "orders")
     trial.run(vhost=trial.kind, to_cluster=trial.other.slug)
     assert there.queue(trial.kind, "orders").name == "orders"
@@ -321,7 +321,7 @@ def _(trial: Trial) -> None:
 @example("release-delayed")
 @example("discard-delayed")
 def _(trial: Trial) -> None:
-    exchange = Exchange(VHOST, trial.kind, "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+    exchange = ExchangeRow(VHOST, trial.kind, "x-delayed-message", arguments={"x-delayed-type": "fanout"})
     try:
         trial.adapter.topology().declare_exchange(exchange)
     except RequestRejected:  # RabbitMQ without the plugin: the operation is rejected for any exchange
@@ -390,7 +390,7 @@ def _(trial: Trial) -> None:
 
 @example("delete-policy")
 def _(trial: Trial) -> None:
-    policy = Policy(VHOST, trial.kind, f"^{trial.kind}$", "queues", 1, {"max-length": 1})
+    policy = PolicyRow(trial.kind, f"^{trial.kind}$", "queues", 1, {"max-length": 1}, vhost=VHOST)
     trial.adapter.administration().set_policy(policy)
     trial.run(vhost=VHOST, name=trial.kind)
     trial.declare()
@@ -478,14 +478,16 @@ PASSWORD: Final = "a long password"
 def _create_user(trial: Trial) -> str:
     """Create a user with full permissions and return its name."""
     trial.adapter.administration().set_user(trial.kind, password=PASSWORD, tags=())
-    trial.adapter.administration().set_permission(Permission(trial.kind, VHOST, ".*", ".*", ".*"))
+    trial.adapter.administration().set_permission(
+        PermissionRow(".*", ".*", ".*", user=trial.kind, vhost=VHOST)
+    )
     return trial.kind
 
 
 @example("set-broker-user")
 def _(trial: Trial) -> None:
     trial.run(user=trial.kind, tags=[], new=True, password=PASSWORD)
-    trial.adapter.administration().set_permission(Permission(trial.kind, VHOST, "", "", ""))
+    trial.adapter.administration().set_permission(PermissionRow("", "", "", user=trial.kind, vhost=VHOST))
     with trial.channel(trial.kind, PASSWORD) as channel:
         assert channel.is_open
 
@@ -541,7 +543,7 @@ def _(trial: Trial) -> None:
 
 @example("set-permission")
 def _(trial: Trial) -> None:
-    given = Permission(_create_user(trial), VHOST, "", "", "^a")
+    given = PermissionRow("", "", "^a", user=_create_user(trial), vhost=VHOST)
     trial.run(user=trial.kind, vhost=VHOST, configure="", write="", read="^a")
     assert trial.adapter.administration().permissions(user=trial.kind) == (given,)
 
@@ -554,14 +556,14 @@ def _(trial: Trial) -> None:
 
 @example("set-topic-permission")
 def _(trial: Trial) -> None:
-    given = TopicPermission(_create_user(trial), VHOST, "amq.topic", "^a", "^b")
+    given = TopicPermissionRow("^a", "^b", user=_create_user(trial), vhost=VHOST, exchange="amq.topic")
     trial.run(user=trial.kind, vhost=VHOST, exchange="amq.topic", write="^a", read="^b")
     assert trial.adapter.administration().topic_permissions(user=trial.kind) == (given,)
 
 
 @example("clear-topic-permission")
 def _(trial: Trial) -> None:
-    given = TopicPermission(_create_user(trial), VHOST, "amq.topic", "^a", "^b")
+    given = TopicPermissionRow("^a", "^b", user=_create_user(trial), vhost=VHOST, exchange="amq.topic")
     trial.adapter.administration().set_topic_permission(given)
     trial.run(user=trial.kind, vhost=VHOST, exchange="amq.topic")
     assert trial.adapter.administration().topic_permissions(user=trial.kind) == ()

@@ -11,7 +11,7 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.topology.views.pages import parse_headers
 from brokers.framework.operations import worker
@@ -61,7 +61,7 @@ def test_suggested_policy_allows_browsing_a_queue_with_a_delivery_limit(
 ) -> None:
     programs.produce_dead_letters()
     administration = cluster.administration()
-    low_limit = Policy("/", "few", "dead$", definition={"delivery-limit": 3, "max-length": 99})
+    low_limit = PolicyRow("few", "dead$", vhost="/", definition={"delivery-limit": 3, "max-length": 99})
     policies = [low_limit]
     administration.set_policy(low_limit)
     try:
@@ -69,13 +69,13 @@ def test_suggested_policy_allows_browsing_a_queue_with_a_delivery_limit(
         html = wait_for_text(operator, queue, "more than 3 times")
         (url,) = re.findall(r'id="open-queue"[^>]* href="([^"]+)"', html)
         form_values = operator.get(unescape(url)).context["values"]
-        override = Policy(
-            "/",
+        override = PolicyRow(
             form_values["name"],
             form_values["pattern"],
             "queues",
             form_values["priority"],
             parse_headers(form_values["definition"]),
+            vhost="/",
         )
         assert override.definition["max-length"] == 99
         administration.set_policy(override)

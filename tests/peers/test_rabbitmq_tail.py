@@ -10,7 +10,7 @@ import pytest
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.tails import TailSource
-from brokers.adapters.interfaces.topology import Binding, Exchange
+from brokers.adapters.interfaces.topology import Binding, Exchange, ExchangeRow, ResourceKind
 from brokers.adapters.rabbitmq import tails
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -23,7 +23,7 @@ def test_tail_does_not_take_messages_from_the_alternate_exchange(cluster: Cluste
     )
     for name in ("tailed", "tailed.else"):
         topology.declare_queue("/", name, arguments={"x-queue-type": "classic"})
-        topology.bind(Binding("/", name, "queue", name, "order.*"))
+        topology.bind(Binding("/", name, ResourceKind.QUEUE, name, "order.*"))
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     with closing(cluster.tail(TailSource("exchange", "/", "tailed"))) as tail:
         assert not tail.read().messages
@@ -50,7 +50,7 @@ def test_tail_keeps_its_bindings_in_sync(cluster: Cluster, monkeypatch: pytest.M
         for _declaration in range(2):  # Deleting the exchange also removes the tail's bindings.
             topology.declare_exchange(Exchange("/", "synced", "direct"))
             for key in "abc":
-                topology.bind(Binding("/", "synced", "queue", "synced", key))
+                topology.bind(Binding("/", "synced", ResourceKind.QUEUE, "synced", key))
             for _read in range(2):  # The tail's own bindings must not count toward the limit.
                 tail.read()
                 assert (topology.bindings("/", source="synced").total, tail.warnings) == (6, [])
@@ -62,4 +62,4 @@ def test_queues_and_exchanges_that_choose_one_queue_are_refused(cluster: Cluster
     with pytest.raises(RequestRejected, match="without consuming"):
         cluster.tail(TailSource("queue", "/", "tailed"))
     with pytest.raises(RequestRejected, match="x-consistent-hash"):
-        tails.check_tailable(Exchange("/", "shards", "x-consistent-hash"))
+        tails.check_tailable(ExchangeRow("/", "shards", "x-consistent-hash"))

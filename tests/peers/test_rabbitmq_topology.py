@@ -7,9 +7,9 @@ from uuid import uuid4
 import pytest
 
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.administration import Permission, TopicPermission
+from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 
 
 @pytest.fixture
@@ -26,9 +26,9 @@ def test_predicted_routes_match_actual_routing(cluster: Cluster, name: str) -> N
     topology.declare_exchange(Exchange("/", f"{name}.else", "fanout"))
     topology.declare_exchange(Exchange("/", name, "topic", arguments={"alternate-exchange": f"{name}.else"}))
     bindings = [
-        Binding("/", name, "queue", queues[0], "a.*.~"),
-        Binding("/", name, "queue", queues[1], "a.#", {"n": 1}),
-        Binding("/", f"{name}.else", "queue", queues[2]),
+        Binding("/", name, ResourceKind.QUEUE, queues[0], "a.*.~"),
+        Binding("/", name, ResourceKind.QUEUE, queues[1], "a.#", {"n": 1}),
+        Binding("/", f"{name}.else", ResourceKind.QUEUE, queues[2]),
     ]
     for binding in bindings:
         topology.bind(binding)
@@ -63,7 +63,7 @@ def test_peek_leaves_messages_unchanged_or_is_rejected(cluster: Cluster, name: s
     assert (page.next_position, page.end) == (1, 2)
     assert b"".join(messages.body(key, 1)) == b"world"
     assert [row["payload"] for row in messages.peek(key).messages] == ["héllo", "world"]
-    policy = Policy("/", name, name.replace("~", "."), "queues", 1, {"delivery-limit": 3})
+    policy = PolicyRow(name, name.replace("~", "."), "queues", 1, {"delivery-limit": 3}, vhost="/")
     cluster.administration().set_policy(policy)
     with pytest.raises(RequestRejected, match="more than 3 times"):
         messages.peek(key)
@@ -87,10 +87,13 @@ def test_vhosts_users_and_permissions_can_be_set_and_removed(cluster: Cluster, n
     assert not administration.set_user(name, tags=("management",))
     (user,) = [row for row in administration.users() if row.name == name]
     assert (user.tags, user.has_password) == (("management",), True)
-    permission = Permission(name, name, ".*", "", "^a")
+    permission = PermissionRow(".*", "", "^a", user=name, vhost=name)
     administration.set_permission(permission)
     assert administration.permissions(user=name) == (permission,)
-    limits = [TopicPermission(name, name, exchange, "a", "b") for exchange in ("amq.topic", "other")]
+    limits = [
+        TopicPermissionRow("a", "b", user=name, vhost=name, exchange=exchange)
+        for exchange in ("amq.topic", "other")
+    ]
     for limit in limits:
         administration.set_topic_permission(limit)
     administration.clear_topic_permission(name, name, "other")

@@ -10,8 +10,8 @@ from typing import Any, Final
 import pika
 import pytest
 
-from brokers.adapters.interfaces.administration import Permission
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.moves import shovels
 from brokers.features.moves.operations.move import MoveVHost
 from brokers.features.moves.planning import move_refusal
@@ -91,8 +91,8 @@ def test_mirrored_queues_become_quorum_queues_of_the_new_release(
     old, new = create_cluster_row("old", before), create_cluster_row("new", after)
     administration, topology = old.adapter().administration(), old.adapter().topology()
     administration.set_vhost(VHOST)
-    administration.set_permission(Permission("guest", VHOST, ".*", ".*", ".*"))
-    administration.set_policy(Policy(VHOST, "mirrored", ".*", "queues", 1, {"ha-mode": "all"}))
+    administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=VHOST))
+    administration.set_policy(PolicyRow("mirrored", ".*", "queues", 1, {"ha-mode": "all"}, vhost=VHOST))
     topology.declare_queue(VHOST, "orders", arguments={"x-queue-type": "classic"})
     with closing(
         pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", before.ports[0], VHOST))

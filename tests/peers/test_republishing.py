@@ -15,7 +15,7 @@ import pytest
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.rabbitmq import retained
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.features.backups import schedule
@@ -106,7 +106,7 @@ def _broker(row: Cluster, port: int, vhost: str, *users: str) -> Iterator[Broker
     administration = row.adapter().administration()
     administration.set_vhost(vhost)
     for user in ("guest", *users):
-        administration.set_permission(Permission(user, vhost, ".*", ".*", ".*"))
+        administration.set_permission(PermissionRow(".*", ".*", ".*", user=user, vhost=vhost))
     yield Broker(row, port, vhost)
     administration.delete_vhost(vhost)
 

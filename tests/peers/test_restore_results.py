@@ -14,7 +14,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from brokers.adapters.interfaces.histories import HistoryLimits
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.backups import schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.operations.restore import Restore
@@ -52,7 +52,7 @@ class Broker:
         return {row["name"] for row in rows if row["vhost"] == self.vhost}
 
     def set_policy(self, pattern: str, definition: dict[str, Any], *, operator: bool = False) -> None:
-        policy = Policy(self.vhost, "limit", pattern, "queues", 0, definition, operator)
+        policy = PolicyRow("limit", pattern, "queues", 0, definition, vhost=self.vhost, operator=operator)
         self.row.adapter().administration().set_policy(policy)
 
     def publish(self, exchange: str, key: str, count: int, priorities: int = 1) -> None:

@@ -14,8 +14,8 @@ import pytest
 from django.utils import timezone
 
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
-from brokers.adapters.interfaces.administration import Permission
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job
@@ -67,10 +67,10 @@ def shop(db: None, rabbit: RabbitCluster, options: dict[str, Any], monkeypatch: 
     row = Cluster.objects.create(slug="shop", name="Shop", kind=Cluster.Kind.RABBITMQ, settings=options)
     administration = row.adapter().administration()
     administration.set_vhost(VHOST)
-    administration.set_permission(Permission("guest", VHOST, ".*", ".*", ".*"))
+    administration.set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=VHOST))
     administration.set_limits(VHOST, {"max-connections": 50})
     # This policy matches every temporary queue that the conversion declares.
-    administration.set_policy(Policy(VHOST, "short", "^(?!orders$)", "queues", 9, {"max-length": 1}))
+    administration.set_policy(PolicyRow("short", "^(?!orders$)", "queues", 9, {"max-length": 1}, vhost=VHOST))
     with closing(connect(rabbit)) as connection:
         channel = connection.channel()
         channel.queue_declare("orders", durable=True, arguments={"x-max-priority": 5, "x-max-length": 90_000})
@@ -192,7 +192,7 @@ def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit
 
 def test_queue_over_its_length_limit_is_not_converted(shop: Cluster, rabbit: RabbitCluster) -> None:
     full = {"max-length": BACKLOG, "overflow": "reject-publish"}
-    shop.adapter().administration().set_policy(Policy(VHOST, "full", "^orders$", "queues", 9, full))
+    shop.adapter().administration().set_policy(PolicyRow("full", "^orders$", "queues", 9, full, vhost=VHOST))
     with closing(connect(rabbit)) as connection:
         channel = connection.channel()
         channel.confirm_delivery()

@@ -7,7 +7,7 @@ from typing import Final
 
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 
 _CLASSIC_KEYS: Final = MIRRORING_KEYS | {
     "max-priority",
@@ -29,14 +29,14 @@ UNSUPPORTED_KEYS: Final[Mapping[str, frozenset[str]]] = {
 """For each queue type, the policy keys that make RabbitMQ 4.2 ignore the whole policy for such a queue."""
 
 
-def policy_of(row: Row, *, operator: bool = False) -> Policy:
+def policy_of(row: Row, *, operator: bool = False) -> PolicyRow:
     """Parse a policy row of the management API."""
-    return Policy(
-        row["vhost"],
+    return PolicyRow(
         row["name"],
         row["pattern"],
         row.get("apply-to", "all"),
         row.get("priority", 0),
         as_table(row.get("definition")),
-        operator,
+        vhost=row["vhost"],
+        operator=operator,
     )

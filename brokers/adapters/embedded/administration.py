@@ -1,29 +1,25 @@
-"""Manages the embedded cluster's virtual hosts and users, through its nodes' control API."""
+"""Manages the embedded cluster's virtual hosts, users, permissions and policies, through the control API."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from brokers.adapters.compat.administration import SharedAdministration
-from brokers.adapters.embedded.calls import Call
-from brokers.adapters.embedded.management import InProcessManagement
+from brokers.adapters.control.calls import ControlCalls
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import User, VHost
+from brokers.adapters.interfaces.administration import (
+    Administration,
+    PermissionRow,
+    TopicPermissionRow,
+    User,
+    VHost,
+)
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control import api
 from brokers.text.translatable import gettext as _
 
 
-class EmbeddedAdministration(SharedAdministration):
-    """Manages the embedded cluster's virtual hosts, users, permissions and policies.
-
-    It uses the control API where the management API would need several commits, or list every queue and client.
-    """
-
-    def __init__(self, call: Call) -> None:
-        super().__init__(InProcessManagement(call))
-        self._call = call
-
+class EmbeddedAdministration(ControlCalls, Administration):
     def vhosts(self) -> tuple[VHost, ...]:
         # Nodes represent "unlimited" as -1.
         return tuple(
@@ -45,6 +41,12 @@ class EmbeddedAdministration(SharedAdministration):
 
     def set_tracing(self, vhost: str, enabled: bool) -> None:
         self._call(api.SetTracing(enabled, vhost=vhost))
+
+    def delete_vhost(self, name: str) -> None:
+        self._call(api.DeleteVhost(name))
+
+    def stored_limits(self, vhost: str) -> Mapping[str, int]:
+        return next((row.limits for row in self._call(api.ListVhosts()) if row.name == vhost), {})
 
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
         self._call(api.SetVhostLimits(_node_limits(limits), vhost=vhost))
@@ -69,6 +71,42 @@ class EmbeddedAdministration(SharedAdministration):
         if all(user.name != name for user in self.users()):
             raise NotFound(_("user %r does not exist") % name)
         self._call(api.SetUser(name, password_hash=""))
+
+    def delete_user(self, name: str) -> None:
+        self._call(api.DeleteUser(name))
+
+    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[PermissionRow, ...]:
+        return tuple(self._call(api.ListPermissions(user or None, vhost or None)))
+
+    def set_permission(self, permission: PermissionRow) -> None:
+        self._call(api.SetPermissions(permission, permission.user, permission.vhost))
+
+    def clear_permission(self, user: str, vhost: str) -> None:
+        _check_existed(self._call(api.DeletePermissions(user, vhost)))
+
+    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermissionRow, ...]:
+        return tuple(self._call(api.ListTopicPermissions(user or None, vhost or None)))
+
+    def set_topic_permission(self, permission: TopicPermissionRow) -> None:
+        self._call(
+            api.SetTopicPermissions(permission, permission.user, permission.vhost, permission.exchange)
+        )
+
+    def clear_topic_permission(self, user: str, vhost: str, exchange: str) -> None:
+        _check_existed(self._call(api.DeleteTopicPermissions(user, vhost, exchange)))
+
+    def set_policy(self, policy: PolicyRow) -> None:
+        command = api.SetOperatorPolicy if policy.operator else api.SetPolicy
+        self._call(command(policy, policy.vhost))
+
+    def delete_policy(self, vhost: str, name: str, *, operator: bool = False) -> None:
+        command = api.DeleteOperatorPolicy if operator else api.DeletePolicy
+        self._call(command(name, vhost=vhost))
+
+
+def _check_existed(result: api.Existed) -> None:
+    if not result["existed"]:
+        raise NotFound(_("the object does not exist in this cluster"))
 
 
 def _node_limits(limits: Mapping[str, int | None]) -> dict[str, int]:

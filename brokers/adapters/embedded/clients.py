@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from brokers.adapters.embedded.calls import ControlCalls
+from brokers.adapters.control.calls import ControlCalls
 from brokers.adapters.interfaces.clients import (
     Channel,
     Client,
@@ -21,10 +21,7 @@ from brokers.text.translatable import gettext as _
 
 
 class EmbeddedClients(ControlCalls, Clients):
-    """Lists and closes client connections through the control API.
-
-    The management API would lose per-consumer statistics and paging on the nodes (docs/decisions/0094).
-    """
+    """Lists and closes client connections through the control API."""
 
     def connections(self, query: Query = ALL) -> Listing[Connection]:
         return self._call(api.ListConnections(query))

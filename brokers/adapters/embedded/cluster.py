@@ -14,21 +14,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient, connect_to_first
+from brokers.adapters.control.logs import Logs
+from brokers.adapters.control.mqtt import Mqtt
+from brokers.adapters.control.standby import Standby
+from brokers.adapters.control.traffic_control import TrafficControl
+from brokers.adapters.embedded.administration import EmbeddedAdministration
 from brokers.adapters.embedded.clients import EmbeddedClients
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.dead_letters import EmbeddedDeadLetters
-from brokers.adapters.embedded.logs import EmbeddedLogs
 from brokers.adapters.embedded.messages import EmbeddedMessages
-from brokers.adapters.embedded.mqtt import EmbeddedMqtt
 from brokers.adapters.embedded.nodes import NO_LOCAL_NODES, EmbeddedNodes
 from brokers.adapters.embedded.processes import signal_node
 from brokers.adapters.embedded.retained import EmbeddedRetained
 from brokers.adapters.embedded.shovels import EmbeddedShovels
-from brokers.adapters.embedded.standby import EmbeddedStandby
 from brokers.adapters.embedded.tails import EmbeddedTail
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.embedded.topology import EmbeddedTopology
-from brokers.adapters.embedded.traffic_control import EmbeddedTrafficControl
 from brokers.adapters.errors import (
     ClusterError,
     ClusterUnavailable,
@@ -43,14 +44,11 @@ from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.dead_letters import DeadLetters
-from brokers.adapters.interfaces.logs import Logs
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.retained import Retained
-from brokers.adapters.interfaces.standby import Standby
 from brokers.adapters.interfaces.tails import Tail, TailSource
 from brokers.adapters.interfaces.topology import Topology
-from brokers.adapters.interfaces.traffic_control import TrafficControl
 from brokers.adapters.types import (
     CONSOLE_VHOST,
     Capability,
@@ -214,7 +212,7 @@ class EmbeddedCluster(Cluster):
         return EmbeddedTopology(self._call)
 
     def traffic_control(self) -> TrafficControl:
-        return EmbeddedTrafficControl(self._call)
+        return TrafficControl(self._call)
 
     def site_role(self) -> SiteRole:
         return self._call(api.GetSnapshot(queues=False)).get("site_role", "primary")
@@ -223,21 +221,18 @@ class EmbeddedCluster(Cluster):
         return EmbeddedShovels(self._call)
 
     def standby(self) -> Standby:
-        return EmbeddedStandby(self._call)
+        return Standby(self._call)
 
     def messages(self) -> Messages:
         return EmbeddedMessages(self._call)
 
-    def mqtt(self) -> EmbeddedMqtt:
-        return EmbeddedMqtt(self._call)
+    def mqtt(self) -> Mqtt:
+        return Mqtt(self._call)
 
     def tail(self, source: TailSource) -> Tail:
         return EmbeddedTail(self._call, source)
 
     def administration(self) -> Administration:
-        # Imported here, because it loads the whole management API, which would delay every command.
-        from brokers.adapters.embedded.administration import EmbeddedAdministration
-
         return EmbeddedAdministration(self._call)
 
     def node_control(self) -> Nodes:
@@ -250,7 +245,7 @@ class EmbeddedCluster(Cluster):
         return EmbeddedDeadLetters(self._call)
 
     def logs(self) -> Logs:
-        return EmbeddedLogs(self._call)
+        return Logs(self._call)
 
     def retained(self) -> Retained:
         return EmbeddedRetained(self._call)

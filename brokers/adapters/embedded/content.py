@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from brokers.adapters.control.calls import Call, ControlCalls, queue_params
 from brokers.adapters.definition_items import Item, Omission, missing_password, unsupported_setting
-from brokers.adapters.embedded.calls import Call, ControlCalls, queue_params
 from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
 from brokers.adapters.interfaces.content import (
     DELAYED,
@@ -20,7 +20,6 @@ from brokers.adapters.interfaces.content import (
     PositionRanges,
     SourceKey,
 )
-from brokers.adapters.queue_behavior import to_engine_policy
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -153,7 +152,7 @@ def _rejection(item: Item) -> str:
     if item.section == "exchanges" and item["type"] not in TABLES:
         return _("this cluster has no exchange type %s") % item["type"]
     if policy := item.policy:
-        check_policy(to_engine_policy(policy), policy.operator)
+        check_policy(policy, policy.operator)
     elif item.is_link:
         parse_link(item["component"], item["value"])
     elif item.section == "queues":

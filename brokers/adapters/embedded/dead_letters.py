@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from django.utils.translation import override
 
-from brokers.adapters.embedded.calls import ControlCalls, queue_params
+from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.dead_letters import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator, Mapping
 
-from brokers.adapters.embedded.calls import ControlCalls, queue_params
+from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.dead_letters import message_page, select
 from brokers.adapters.errors import TemporarilyUnavailable
 from brokers.adapters.interfaces.content import DELAYED, SourceKey

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from brokers.adapters.embedded.calls import Call, ControlCalls, queue_params
+from brokers.adapters.control.calls import Call, ControlCalls, queue_params
 from brokers.adapters.embedded.processes import find_node_process, signal_node
 from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.interfaces.content import SourceKey

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from brokers.adapters.embedded.calls import ControlCalls, queue_params
+from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.interfaces.retained import (
     PREVIEW_BYTES,
     History,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from brokers.adapters.embedded.calls import ControlCalls
+from brokers.adapters.control.calls import ControlCalls
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.health import (
     LINK_CHECKS,
@@ -21,9 +21,10 @@ from brokers.adapters.health import (
 )
 from brokers.adapters.interfaces.shovels import LinkKey, Shovels
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, ParameterRow
+from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow
 from brokers.embedded.engine.core.links.definitions import parse_link
 from brokers.embedded.engine.core.links.uri import redact_uris
+from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.text.translatable import gettext as _
 
 
@@ -93,7 +94,7 @@ class EmbeddedShovels(ControlCalls, Shovels):
         missing = find_missing_upstreams(policies, {(row.vhost, row.name) for row in upstreams})
         return Health(shovels, (*missing, *federation), upstreams, checks=LINK_CHECKS)
 
-    def _parameter(self, key: LinkKey) -> ParameterRow | None:
+    def _parameter(self, key: LinkKey) -> Parameter | None:
         rows = self._call(api.ListParameters(key.vhost))
         return next((row for row in rows if (row.component, row.vhost, row.name) == key), None)
 

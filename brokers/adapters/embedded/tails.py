@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from brokers.adapters.embedded.calls import Call, ControlCalls
+from brokers.adapters.control.calls import Call, ControlCalls
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.embedded.engine.control import api
 from brokers.text.translatable import gettext as _

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from brokers.adapters.embedded.calls import ControlCalls, queue_params
+from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
-    DestinationKind,
     EffectiveSettings,
     Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
+    ResourceKind,
     RoutingResult,
     Topology,
 )
@@ -21,21 +22,18 @@ from brokers.embedded.engine.control import api
 
 
 class EmbeddedTopology(ControlCalls, Topology):
-    """Manages queues, exchanges and bindings through the control API.
+    """Manages queues, exchanges and bindings through the control API."""
 
-    The management API would lose argument types, message counts and paging on the node (docs/decisions/0094).
-    """
-
-    def exchanges(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self._call(api.FindExchanges(query))
 
-    def exchange(self, vhost: str, name: str) -> Exchange:
+    def exchange(self, vhost: str, name: str) -> ExchangeRow:
         return self._call(api.GetExchange(name, vhost=vhost))
 
-    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self._call(api.FindExchanges(query, statistics=True))
 
-    def exchange_with_statistics(self, vhost: str, name: str) -> Exchange:
+    def exchange_with_statistics(self, vhost: str, name: str) -> ExchangeRow:
         return self._call(api.GetExchange(name, statistics=True, vhost=vhost))
 
     def bindings(
@@ -43,13 +41,13 @@ class EmbeddedTopology(ControlCalls, Topology):
         vhost: str,
         *,
         source: str | None = None,
-        destination: tuple[DestinationKind, str] | None = None,
+        destination: tuple[ResourceKind, str] | None = None,
         query: Query = ALL,
     ) -> Listing[Binding]:
         kind, name = destination or (None, None)
         return self._call(api.FindBindings(vhost, source, kind, name, query))
 
-    def policies(self, vhost: str = "") -> tuple[Policy, ...]:
+    def policies(self, vhost: str = "") -> tuple[PolicyRow, ...]:
         return tuple(self._call(api.ListPolicies(vhost)))
 
     def effective_settings(self, queue: QueueKey) -> EffectiveSettings:
@@ -82,7 +80,7 @@ class EmbeddedTopology(ControlCalls, Topology):
         return self._call(api.PurgeQueue(queue[1], vhost=queue[0]))["messages"]
 
     def declare_exchange(self, exchange: Exchange) -> None:
-        self._call(api.DeclareExchange.from_row(exchange))
+        self._call(api.DeclareExchange(exchange))
 
     def delete_exchange(self, vhost: str, name: str, *, if_unused: bool = False) -> None:
         # Raises NotFound. Nodes silently ignore the deletion of a missing exchange.
@@ -90,7 +88,7 @@ class EmbeddedTopology(ControlCalls, Topology):
         self._call(api.DeleteExchange(name, if_unused, vhost=vhost))
 
     def bind(self, binding: Binding) -> None:
-        self._call(api.Bind.from_row(binding))
+        self._call(api.Bind(binding))
 
     def unbind(self, binding: Binding) -> None:
-        self._call(api.Unbind.from_row(binding))
+        self._call(api.Unbind(binding))

@@ -5,7 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
-from brokers.embedded.engine.control.definition_rows import Permission, Policy, TopicPermission, User, VHost
+from brokers.embedded.engine.control.definition_rows import (
+    PermissionRow,
+    PolicyRow,
+    TopicPermissionRow,
+    User,
+    VHost,
+)
 
 
 class Administration(ABC):
@@ -79,11 +85,11 @@ class Administration(ABC):
         """Delete a user; its connections are closed."""
 
     @abstractmethod
-    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[Permission, ...]:
+    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[PermissionRow, ...]:
         """Return permissions, optionally filtered by user and virtual host."""
 
     @abstractmethod
-    def set_permission(self, permission: Permission) -> None:
+    def set_permission(self, permission: PermissionRow) -> None:
         """Set a user's permissions in a virtual host, replacing any existing ones."""
 
     @abstractmethod
@@ -91,11 +97,11 @@ class Administration(ABC):
         """Revoke a user's permissions in a virtual host, so that the user cannot connect to it."""
 
     @abstractmethod
-    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermission, ...]:
+    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermissionRow, ...]:
         """Return topic permissions, optionally filtered by user and virtual host."""
 
     @abstractmethod
-    def set_topic_permission(self, permission: TopicPermission) -> None:
+    def set_topic_permission(self, permission: TopicPermissionRow) -> None:
         """Set a user's topic permissions for an exchange."""
 
     @abstractmethod
@@ -103,7 +109,7 @@ class Administration(ABC):
         """Remove a user's topic permissions for an exchange, which lifts the routing key restriction."""
 
     @abstractmethod
-    def set_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: PolicyRow) -> None:
         """Create or replace a policy, or an operator policy if ``policy.operator`` is set."""
 
     @abstractmethod

@@ -28,21 +28,21 @@ from brokers.text.translatable import gettext as _
 
 if TYPE_CHECKING:
     from brokers.adapters.amqp.client import AmqpClient
+    from brokers.adapters.control.logs import Logs
+    from brokers.adapters.control.mqtt import Mqtt
+    from brokers.adapters.control.standby import Standby
+    from brokers.adapters.control.traffic_control import TrafficControl
     from brokers.adapters.interfaces.administration import Administration
     from brokers.adapters.interfaces.clients import Clients
     from brokers.adapters.interfaces.content import Content
     from brokers.adapters.interfaces.dead_letters import DeadLetters
     from brokers.adapters.interfaces.histories import Histories
-    from brokers.adapters.interfaces.logs import Logs
     from brokers.adapters.interfaces.messages import Messages
-    from brokers.adapters.interfaces.mqtt import Mqtt
     from brokers.adapters.interfaces.nodes import Nodes
     from brokers.adapters.interfaces.retained import Retained
     from brokers.adapters.interfaces.shovels import Shovels
-    from brokers.adapters.interfaces.standby import Standby
     from brokers.adapters.interfaces.tails import Tail, TailSource
     from brokers.adapters.interfaces.topology import Topology
-    from brokers.adapters.interfaces.traffic_control import TrafficControl
     from brokers.adapters.republishing import ClientPublisher
 
 

@@ -10,23 +10,24 @@ from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import QueueBehavior as QueueBehavior
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import Queue, QueueKey
+from brokers.embedded.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
 from brokers.embedded.engine.control.definition_rows import (
-    Arguments,
-    Binding,
-    DestinationKind,
     EffectiveSettings,
-    Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
     RoutingResult,
 )
-from brokers.embedded.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
-from brokers.embedded.engine.control.definition_rows import PolicyCandidate as PolicyCandidate
 from brokers.embedded.engine.control.definition_rows import ReachedQueue as ReachedQueue
-from brokers.embedded.engine.control.definition_rows import RoutingStep as RoutingStep
-from brokers.embedded.engine.control.definition_rows import Setting as Setting
+from brokers.embedded.engine.core.messages.table_values import Arguments
+from brokers.embedded.engine.core.metadata.setting_sources import Candidate as Candidate
+from brokers.embedded.engine.core.metadata.setting_sources import Origin as Origin
+from brokers.embedded.engine.core.metadata.setting_sources import Setting as Setting
 from brokers.embedded.engine.core.metadata.topology import RESERVED_PREFIX as RESERVED_PREFIX
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, ResourceKind
 from brokers.embedded.engine.core.queue.settings import Overflow as Overflow
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE as DELAYED_EXCHANGE_TYPE
+from brokers.embedded.engine.core.routing.tracing import RoutingStep as RoutingStep
+from brokers.embedded.engine.core.routing.tracing import Via as Via
 
 
 class Topology(ABC):
@@ -37,22 +38,22 @@ class Topology(ABC):
     """
 
     @abstractmethod
-    def exchanges(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges(self, query: Query = ALL) -> Listing[ExchangeRow]:
         """Return exchanges, filtered by the query's ``vhost``, ``search`` (name) and ``state`` (type)."""
 
     @abstractmethod
-    def exchange(self, vhost: str, name: str) -> Exchange:
+    def exchange(self, vhost: str, name: str) -> ExchangeRow:
         """Return one exchange. Raises ``NotFound``."""
 
     @abstractmethod
-    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[ExchangeRow]:
         """Return exchanges like ``exchanges``, plus the default exchanges, with their message statistics.
 
         This is slower, because it may need an answer from every node.
         """
 
     @abstractmethod
-    def exchange_with_statistics(self, vhost: str, name: str) -> Exchange:
+    def exchange_with_statistics(self, vhost: str, name: str) -> ExchangeRow:
         """Return one exchange, which may be the default one, with its message statistics. Raises ``NotFound``."""
 
     @abstractmethod
@@ -61,7 +62,7 @@ class Topology(ABC):
         vhost: str,
         *,
         source: str | None = None,
-        destination: tuple[DestinationKind, str] | None = None,
+        destination: tuple[ResourceKind, str] | None = None,
         query: Query = ALL,
     ) -> Listing[Binding]:
         """Return a virtual host's bindings, optionally filtered by ``source`` and ``destination``.
@@ -70,7 +71,7 @@ class Topology(ABC):
         """
 
     @abstractmethod
-    def policies(self, vhost: str = "") -> tuple[Policy, ...]:
+    def policies(self, vhost: str = "") -> tuple[PolicyRow, ...]:
         """Return the policies and operator policies of ``vhost``, or of all virtual hosts."""
 
     @abstractmethod
@@ -82,7 +83,7 @@ class Topology(ABC):
         return PolicyMatcher()
 
     def behaviors(
-        self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
+        self, queues: Sequence[Queue], extra: Sequence[PolicyRow] = ()
     ) -> dict[QueueKey, QueueBehavior]:
         """Return the TTL, limits and priorities of ``queues`` under the current and the ``extra`` policies.
 
@@ -134,7 +135,7 @@ class Topology(ABC):
 
     @abstractmethod
     def declare_exchange(self, exchange: Exchange) -> None:
-        """Declare an exchange. Fields that are not part of a declaration, such as statistics, are ignored."""
+        """Declare an exchange."""
 
     @abstractmethod
     def delete_exchange(self, vhost: str, name: str, *, if_unused: bool = False) -> None:

@@ -6,20 +6,27 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from brokers.adapters.compat.administration import SharedAdministration
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import User, VHost
+from brokers.adapters.interfaces.administration import (
+    Administration,
+    PermissionRow,
+    TopicPermissionRow,
+    User,
+    VHost,
+)
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 
 
-class RabbitMQAdministration(SharedAdministration):
+class RabbitMQAdministration(Administration):
     """Manages RabbitMQ's virtual hosts, users, permissions and policies through the management API.
 
-    The methods added here need several requests, because a PUT replaces a resource and lists have no counts.
+    Some methods need several requests, because a PUT replaces a resource and lists have no counts.
     """
 
-    _api: Management
+    def __init__(self, management: Management) -> None:
+        self._api = management
 
     # -- Virtual hosts --
 
@@ -86,6 +93,14 @@ class RabbitMQAdministration(SharedAdministration):
             del body["default_queue_type"]
         return body
 
+    def delete_vhost(self, name: str) -> None:
+        self._api.delete("vhosts", name)
+
+    @expect_rabbitmq_response()
+    def stored_limits(self, vhost: str) -> Mapping[str, int]:
+        rows = self._api.get("vhost-limits", vhost)
+        return dict(rows[0]["value"] or {}) if rows else {}
+
     def set_limits(self, vhost: str, limits: Mapping[str, int | None]) -> None:
         self._put_limits("vhost-limits", vhost, limits)
 
@@ -144,6 +159,9 @@ class RabbitMQAdministration(SharedAdministration):
             if row.get("user") == name:
                 self._close_connection(row["name"])
 
+    def delete_user(self, name: str) -> None:
+        self._api.delete("users", name)
+
     def _close_connection(self, connection: str) -> None:
         try:
             self._api.delete("connections", connection)
@@ -153,6 +171,59 @@ class RabbitMQAdministration(SharedAdministration):
     def _connections(self) -> list[Row]:
         rows: list[Row] = self._api.get("connections", columns="name,user,vhost")
         return rows
+
+    # -- Permissions and policies --
+
+    @expect_rabbitmq_response()
+    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[PermissionRow, ...]:
+        return tuple(
+            PermissionRow(row["configure"], row["write"], row["read"], user=row["user"], vhost=row["vhost"])
+            for row in self._permission_rows("permissions", user, vhost)
+        )
+
+    @expect_rabbitmq_response()
+    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermissionRow, ...]:
+        return tuple(
+            TopicPermissionRow(
+                row["write"], row["read"], user=row["user"], vhost=row["vhost"], exchange=row["exchange"]
+            )
+            for row in self._permission_rows("topic-permissions", user, vhost)
+        )
+
+    def _permission_rows(self, path: str, user: str, vhost: str) -> list[Row]:
+        return [
+            row for row in self._api.get(path) if user in ("", row["user"]) and vhost in ("", row["vhost"])
+        ]
+
+    def set_permission(self, permission: PermissionRow) -> None:
+        body = {"configure": permission.configure, "write": permission.write, "read": permission.read}
+        self._api.put("permissions", permission.vhost, permission.user, body=body)
+
+    def clear_permission(self, user: str, vhost: str) -> None:
+        self._api.delete("permissions", vhost, user)
+
+    def set_topic_permission(self, permission: TopicPermissionRow) -> None:
+        body = {"exchange": permission.exchange, "write": permission.write, "read": permission.read}
+        self._api.put("topic-permissions", permission.vhost, permission.user, body=body)
+
+    def clear_topic_permission(self, user: str, vhost: str, exchange: str) -> None:
+        self._api.delete("topic-permissions", vhost, user, exchange)
+
+    def set_policy(self, policy: PolicyRow) -> None:
+        body = {
+            "pattern": policy.pattern,
+            "apply-to": policy.apply_to,
+            "priority": policy.priority,
+            "definition": dict(policy.definition),
+        }
+        self._api.put(_policies_path(policy.operator), policy.vhost, policy.name, body=body)
+
+    def delete_policy(self, vhost: str, name: str, *, operator: bool = False) -> None:
+        self._api.delete(_policies_path(operator), vhost, name)
+
+
+def _policies_path(operator: bool) -> str:
+    return "operator-policies" if operator else "policies"
 
 
 def _parse_limits(value: Any) -> dict[str, int]:

@@ -10,6 +10,7 @@ from brokers.adapters.compat.rows import as_table
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces import shovels
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
+from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model, unpredictable_exchange_type
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
@@ -80,7 +81,7 @@ class RabbitMQHistories(Histories):
     @expect_rabbitmq_response()
     def sources(self, queue: QueueKey) -> HistorySources:
         vhost, name = queue
-        all_bindings = self._topology.bindings(vhost, destination=("queue", name)).rows
+        all_bindings = self._topology.bindings(vhost, destination=(ResourceKind.QUEUE, name)).rows
         # A move's exchange must be deleted with the queue, and messages moved by a type change are already
         # recorded.
         bindings = [binding for binding in all_bindings if not binding.source.startswith(shovels.MOVE_PREFIX)]
@@ -117,7 +118,7 @@ class RabbitMQHistories(Histories):
         # A deleted queue has no bindings. Remove the history's too, so that publishers learn that messages
         # are unroutable.
         expected = [replace(binding, destination=stream) for binding in self.sources(queue).included]
-        actual = self._topology.bindings(vhost, destination=("queue", stream)).rows
+        actual = self._topology.bindings(vhost, destination=(ResourceKind.QUEUE, stream)).rows
         for binding in expected:
             if binding not in actual:
                 self._topology.bind(binding)

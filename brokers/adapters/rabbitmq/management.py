@@ -14,8 +14,6 @@ from copy import copy
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
-from brokers.adapters.compat.administration import Item
-from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.network import safe_http
 from brokers.text.translatable import gettext as _
@@ -69,11 +67,6 @@ class Management:
     def get(self, *path: str, **query: object) -> Any:
         """Return the JSON at ``path``, as in ``get("queues", vhost, name)``. Each segment is quoted."""
         return self.call("GET", *path, query=query)
-
-    def get_list(self, *path: str, parse: Callable[[Row], Item]) -> list[Item]:
-        """Return the list at ``path``, with each row converted by ``parse``."""
-        with expect_rabbitmq_response():
-            return [parse(row) for row in self.get(*path)]
 
     def version(self) -> str:
         """Return the version of the node that responds, such as ``4.2.5``, or "" if it reports none."""

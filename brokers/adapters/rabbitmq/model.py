@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
     Binding,
@@ -45,18 +45,9 @@ def build_vhost_model(
         vhost.add_queue(_queue(row, name))
     for row in bindings:
         if row["source"] in vhost.exchanges:
-            vhost.bind(
-                Binding(
-                    name,
-                    row["source"],
-                    ResourceKind(row["destination_type"]),
-                    row["destination"],
-                    row["routing_key"],
-                    as_table(row.get("arguments")),
-                )
-            )
-    vhost.policies = {row["name"]: _policy(row) for row in policies}
-    vhost.operator_policies = {row["name"]: _policy(row) for row in operator_policies}
+            vhost.bind(parse_binding(row))
+    vhost.policies = {row["name"]: policy_of(row) for row in policies}
+    vhost.operator_policies = {row["name"]: policy_of(row) for row in operator_policies}
     return vhost
 
 
@@ -91,11 +82,12 @@ def _queue(row: Row, vhost: str) -> QueueInfo:
     )
 
 
-def _policy(row: Row) -> Policy:
-    return Policy(
-        row["name"],
-        row["pattern"] or ".*",  # In RabbitMQ, an empty pattern matches every name.
-        row.get("apply-to", "all"),
-        row.get("priority", 0),
-        as_table(row.get("definition")),
+def parse_binding(row: Row) -> Binding:
+    return Binding(
+        row["vhost"],
+        row["source"],
+        ResourceKind(row["destination_type"]),
+        row["destination"],
+        row["routing_key"],
+        as_table(row.get("arguments")),
     )

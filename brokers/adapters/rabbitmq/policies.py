@@ -9,14 +9,13 @@ from typing import Final
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, TWO_TIER_PRIORITIES, parse_release
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.interfaces.topology import EffectiveSettings, Overflow, Policy, PolicyCandidate, Setting
+from brokers.adapters.interfaces.topology import Candidate, EffectiveSettings, Overflow, PolicyRow
 from brokers.adapters.policy_matching import Definition
 from brokers.adapters.queue_behavior import (
     Priorities,
     QueueBehavior,
     behavior_of,
     strictest_behavior,
-    to_engine_policy,
 )
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.types import Queue
@@ -34,7 +33,7 @@ def declared_queue(row: Row) -> Queue:
     )
 
 
-def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[Policy]:
+def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[PolicyRow]:
     """Parse the rows of ``/api/policies`` and ``/api/operator-policies`` into one list."""
     return [*map(policy_of, regular), *(policy_of(row, operator=True) for row in operator)]
 
@@ -42,9 +41,9 @@ def parse_policies(regular: Iterable[Row], operator: Iterable[Row]) -> list[Poli
 def resolve_queue_behavior(
     version: str,
     queue: Queue,
-    policies: Iterable[Policy],
+    policies: Iterable[PolicyRow],
     report: Row | None = None,
-    planned: Sequence[Policy] = (),
+    planned: Sequence[PolicyRow] = (),
 ) -> QueueBehavior:
     """Return the strictest TTL, limits and overflow mode that ``queue`` may have under ``policies``."""
     release = parse_release(version)
@@ -73,7 +72,7 @@ def _behavior_for_definition(definition: Definition, queue: Queue, release: tupl
 
 
 def compute_effective_settings(
-    matcher: RabbitMQPolicyMatcher, row: Row, policies: Sequence[Policy]
+    matcher: RabbitMQPolicyMatcher, row: Row, policies: Sequence[PolicyRow]
 ) -> EffectiveSettings:
     """Compute the effective policies of the queue ``row``, and the origin of each of its settings."""
     queue = declared_queue(row)
@@ -83,25 +82,23 @@ def compute_effective_settings(
     visible_defaults = SHARED_DEFAULTS if queue.type != "stream" else ()
     if matcher.release >= DEFAULT_DELIVERY_LIMIT_SINCE:
         visible_defaults = (*visible_defaults, "delivery-limit")
-    models = (to_engine_policy(item) if item else None for item in (policy, operator_policy))
     settings = tuple(
-        Setting(item.name, item.value, item.origin.value, tuple((o.value, v) for o, v in item.sources))
-        for item in explain_settings(queue.arguments, queue.type, *models)
+        item
+        for item in explain_settings(queue.arguments, queue.type, policy, operator_policy)
         if item.origin is not Origin.DEFAULT or item.name in visible_defaults
     )
     return EffectiveSettings(policy, operator_policy, regular, operator, settings)
 
 
 def _candidates(
-    matcher: RabbitMQPolicyMatcher, queue: Queue, policies: Iterable[Policy], reported: str | None
-) -> tuple[PolicyCandidate, ...]:
+    matcher: RabbitMQPolicyMatcher, queue: Queue, policies: Iterable[PolicyRow], reported: str | None
+) -> tuple[Candidate, ...]:
     """Return the policies that match ``queue`` by precedence, including the one that RabbitMQ has ``reported``."""
-    matching = {
-        policy.name: policy
+    matching = (
+        policy
         for policy in policies
         if matcher.applies(policy, queue)
         # The report shows that RabbitMQ accepts the policy's keys, but it can be older than the pattern.
         or (policy.name == reported and matcher.applies(replace(policy, definition={}), queue) is not False)
-    }
-    ranked = rank_candidates(map(to_engine_policy, matching.values()), chosen=reported or "")
-    return tuple(PolicyCandidate(matching[item.policy.name], item.in_force, item.why) for item in ranked)
+    )
+    return rank_candidates(matching, chosen=reported or "")

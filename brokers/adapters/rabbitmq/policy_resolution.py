@@ -13,7 +13,7 @@ from typing import Final
 from brokers.adapters.compat.policies import IN_MEMORY_KEYS, UNSUPPORTED_KEYS
 from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds
@@ -33,7 +33,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
     def __init__(self, release: tuple[int, ...]) -> None:
         self.release = release
 
-    def applies(self, policy: Policy, queue: Queue) -> bool | None:
+    def applies(self, policy: PolicyRow, queue: Queue) -> bool | None:
         if policy.vhost != queue.vhost or policy.apply_to not in ("all", *apply_to_kinds(queue.type)):
             return False
         uncertain_keys = frozenset[str]()
@@ -45,8 +45,8 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         return None if is_match and uncertain_keys.intersection(policy.definition) else is_match
 
     def possible_policies(
-        self, queue: Queue, policies: Sequence[Policy], *, operator: bool
-    ) -> list[Policy | None]:
+        self, queue: Queue, policies: Sequence[PolicyRow], *, operator: bool
+    ) -> list[PolicyRow | None]:
         selected = self.select(queue, policies, operator=operator)
         alternatives = (
             policy
@@ -59,7 +59,11 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         return [selected, *alternatives]
 
     def reported_or_possible_pairs(
-        self, queue: Queue, policies: Iterable[Policy], report: Row | None, planned: Sequence[Policy] = ()
+        self,
+        queue: Queue,
+        policies: Iterable[PolicyRow],
+        report: Row | None,
+        planned: Sequence[PolicyRow] = (),
     ) -> list[tuple[Definition, Definition]]:
         """Return the pairs of (policy, operator policy) definitions that may apply to ``queue``.
 

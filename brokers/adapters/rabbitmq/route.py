@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.topology import DeadLetterRoute, ReachedQueue, RoutingResult, RoutingStep
+from brokers.adapters.interfaces.topology import DeadLetterRoute, ReachedQueue, RoutingResult
 from brokers.adapters.rabbitmq.model import unpredictable_exchange_type
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.policies import policy_definition
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.routing.router import check_sender_routes, sender_routes
-from brokers.embedded.engine.core.routing.tracing import RoutingStep as Traced
 from brokers.embedded.engine.core.routing.tracing import Trace, trace, trace_dead_letter
 from brokers.text.translatable import gettext as _
 
@@ -32,12 +31,7 @@ def route(vhost: VHost, exchange: str, routing_key: str, headers: Mapping[str, o
     except KeyError:
         values = {"name": repr(exchange), "vhost": repr(vhost.name)}
         raise NotFound(_("exchange %(name)s does not exist in virtual host %(vhost)s") % values) from None
-    return RoutingResult(
-        _reached_queues(traced),
-        tuple(_routing_step(step) for step in traced.steps),
-        traced.dead_ends,
-        dead_letters,
-    )
+    return RoutingResult(_reached_queues(traced), traced.steps, traced.dead_ends, dead_letters)
 
 
 def _dead_letter_routes(
@@ -68,12 +62,4 @@ def _check_predictable(vhost: VHost, traced: Trace) -> None:
 
 
 def _reached_queues(traced: Trace) -> tuple[ReachedQueue, ...]:
-    return tuple(
-        ReachedQueue(queue, tuple(map(_routing_step, path))) for queue, path in traced.reached.items()
-    )
-
-
-def _routing_step(step: Traced) -> RoutingStep:
-    return RoutingStep(
-        step.source, step.kind.value, step.destination, step.via.value, step.routing_key, step.arguments
-    )
+    return tuple(ReachedQueue(queue, path) for queue, path in traced.reached.items())

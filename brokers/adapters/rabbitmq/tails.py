@@ -14,7 +14,7 @@ from typing import Final
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, Exchange
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.embedded.engine.control.tail_rows import build_batch
 from brokers.embedded.engine.core.amqp import methods
@@ -45,7 +45,7 @@ SEARCH_TIME_S: Final = 0.05
 """The CPU time that one read may spend on the search."""
 
 
-def check_tailable(exchange: Exchange) -> None:
+def check_tailable(exchange: ExchangeRow) -> None:
     """Raise ``RequestRejected`` if a binding to ``exchange`` could take messages away from other queues."""
     is_delayed = exchange.type == DELAYED_EXCHANGE_TYPE
     routing_type = exchange.arguments.get("x-delayed-type") if is_delayed else exchange.type

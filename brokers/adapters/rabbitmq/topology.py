@@ -16,10 +16,11 @@ from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
-    DestinationKind,
     EffectiveSettings,
     Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
+    ResourceKind,
     RoutingResult,
     Topology,
 )
@@ -27,7 +28,7 @@ from brokers.adapters.listing import ALL, Listing, Query, paginate_rows, select
 from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.management import DOT_SEGMENTS, Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.model import build_vhost_model
+from brokers.adapters.rabbitmq.model import build_vhost_model, parse_binding
 from brokers.adapters.rabbitmq.policies import (
     compute_effective_settings,
     declared_queue,
@@ -75,20 +76,20 @@ class RabbitMQTopology(Topology):
 
     # -- Reading --
 
-    def exchanges(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self._list_exchanges(query, includes_default=False)
 
-    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self._list_exchanges(query, includes_default=True)
 
     @expect_rabbitmq_response()
-    def exchange_with_statistics(self, vhost: str, name: str) -> Exchange:
+    def exchange_with_statistics(self, vhost: str, name: str) -> ExchangeRow:
         if name:
             return self.exchange(vhost, name)
         return _parse_exchange(self._api.get("exchanges", vhost, DEFAULT_EXCHANGE_NAME), 0, 0, None)
 
     @expect_rabbitmq_response()
-    def _list_exchanges(self, query: Query, *, includes_default: bool) -> Listing[Exchange]:
+    def _list_exchanges(self, query: Query, *, includes_default: bool) -> Listing[ExchangeRow]:
         vhost = (query.vhost,) if query.vhost else ()
         rows = [row for row in self._api.get("exchanges", *vhost) if row["name"] or includes_default]
         if query.state:
@@ -109,7 +110,7 @@ class RabbitMQTopology(Topology):
         return Listing(page, total)
 
     @expect_rabbitmq_response()
-    def exchange(self, vhost: str, name: str) -> Exchange:
+    def exchange(self, vhost: str, name: str) -> ExchangeRow:
         if not name:
             raise NotFound(_("the default exchange is implicit and has no page"))
         row = self._api.get("exchanges", vhost, name)
@@ -122,7 +123,7 @@ class RabbitMQTopology(Topology):
     def all_bindings_from(self, vhost: str, exchange: str) -> list[Binding]:
         """Return the outgoing bindings of an exchange, without the page limit of ``bindings``."""
         rows = self._get_bindings("exchanges", vhost, exchange, "bindings", "source")
-        return [_parse_binding(row) for row in rows]
+        return [parse_binding(row) for row in rows]
 
     def _alternate_exchanges(
         self, exchanges: Iterable[Row], *vhost: str
@@ -150,7 +151,7 @@ class RabbitMQTopology(Topology):
         vhost: str,
         *,
         source: str | None = None,
-        destination: tuple[DestinationKind, str] | None = None,
+        destination: tuple[ResourceKind, str] | None = None,
         query: Query = ALL,
     ) -> Listing[Binding]:
         if source == "":
@@ -163,10 +164,10 @@ class RabbitMQTopology(Topology):
             rows = self._get_bindings("exchanges", vhost, source, "bindings", "source")
         else:
             rows = self._get_bindings("bindings", vhost)
-        return paginate_rows((_parse_binding(row) for row in rows if source in (None, row["source"])), query)
+        return paginate_rows((parse_binding(row) for row in rows if source in (None, row["source"])), query)
 
     @expect_rabbitmq_response()
-    def policies(self, vhost: str = "") -> tuple[Policy, ...]:
+    def policies(self, vhost: str = "") -> tuple[PolicyRow, ...]:
         vhost_path = (vhost,) if vhost else ()
         policies = self._read_policies(*vhost_path)
         if not policies:
@@ -186,7 +187,7 @@ class RabbitMQTopology(Topology):
             replace(policy, queues=queues[key], exchanges=exchanges[key]) for key, policy in by_key.items()
         )
 
-    def _read_policies(self, *vhost: str) -> list[Policy]:
+    def _read_policies(self, *vhost: str) -> list[PolicyRow]:
         return parse_policies(self._api.get("policies", *vhost), self._api.get("operator-policies", *vhost))
 
     def policy_matcher(self) -> RabbitMQPolicyMatcher:
@@ -199,7 +200,7 @@ class RabbitMQTopology(Topology):
 
     @expect_rabbitmq_response()
     def behaviors(
-        self, queues: Sequence[Queue], extra: Sequence[Policy] = ()
+        self, queues: Sequence[Queue], extra: Sequence[PolicyRow] = ()
     ) -> dict[QueueKey, QueueBehavior]:
         version, policies = self._api.version(), self._read_policies()
         # Without policies there is nothing to report, and the virtual host may not exist yet.
@@ -326,10 +327,10 @@ def _condition_query(conditions: Mapping[str, bool]) -> dict[str, Any]:
     return {name: "true" for name, is_enabled in conditions.items() if is_enabled}
 
 
-def _parse_exchange(row: Row, outgoing: int, incoming: int, alternate: str | None) -> Exchange:
+def _parse_exchange(row: Row, outgoing: int, incoming: int, alternate: str | None) -> ExchangeRow:
     # RabbitMQ omits ``message_stats`` both for an idle exchange and when statistics are disabled.
     stats = row.get("message_stats") or {}
-    return Exchange(
+    return ExchangeRow(
         row["vhost"],
         row["name"],
         row["type"],
@@ -337,26 +338,15 @@ def _parse_exchange(row: Row, outgoing: int, incoming: int, alternate: str | Non
         row["auto_delete"],
         row["internal"],
         as_table(row.get("arguments")),
-        outgoing,
-        incoming,
-        row.get("policy"),
-        alternate,
-        rate(stats, "publish_in"),
-        not row["name"] or row["name"].startswith(RESERVED_PREFIX),
+        bindings_from=outgoing,
+        bindings_to=incoming,
+        policy=row.get("policy"),
+        alternate=alternate,
+        publish_rate=rate(stats, "publish_in"),
+        predeclared=not row["name"] or row["name"].startswith(RESERVED_PREFIX),
         published=stats.get("publish_in"),
         published_out=stats.get("publish_out", 0) if stats else None,
         publish_out_rate=message_rate(stats, "publish_out") if stats else None,
-    )
-
-
-def _parse_binding(row: Row) -> Binding:
-    return Binding(
-        row["vhost"],
-        row["source"],
-        row["destination_type"],
-        row["destination"],
-        row["routing_key"],
-        as_table(row.get("arguments")),
     )
 
 

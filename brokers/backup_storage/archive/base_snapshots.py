@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 
+from brokers.adapters.control.logs import LoggedQueue
 from brokers.adapters.entries import BlockReader, MessageBlock, QueueState
 from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.logs import LoggedQueue
 from brokers.backup_storage.archive.manifest import BaseSnapshot
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError

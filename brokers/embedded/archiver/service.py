@@ -14,9 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from brokers.adapters.control.logs import ARCHIVER_LEASE_S, ArchiveConfig, ArchiverReport, ArchiveState
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.logs import ARCHIVER_LEASE_S, ArchiveConfig, ArchiverReport, ArchiveState
 from brokers.backup_storage.archive.manifest_writer import verify_archive_identity
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
 from brokers.backup_storage.errors import BackupError

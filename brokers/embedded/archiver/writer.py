@@ -21,11 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Final
 
-from brokers.adapters.definition_items import mask_definitions
-from brokers.adapters.entries import decode_entries, extend_checksum
-from brokers.adapters.errors import ClusterError, ClusterUnavailable
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.logs import (
+from brokers.adapters.control.logs import (
     MAX_FULL_LOG_ENTRIES,
     METADATA_GROUP,
     LoggedQueue,
@@ -34,6 +30,10 @@ from brokers.adapters.interfaces.logs import (
     ReadPosition,
     TopologySnapshot,
 )
+from brokers.adapters.definition_items import mask_definitions
+from brokers.adapters.entries import decode_entries, extend_checksum
+from brokers.adapters.errors import ClusterError, ClusterUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
 from brokers.backup_storage.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
 from brokers.backup_storage.archive.chunks import RoundFile, chunk_path
 from brokers.backup_storage.archive.coverage import (

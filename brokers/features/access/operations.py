@@ -10,7 +10,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.administration import Permission, TopicPermission, User, VHost
+from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.statistics import total
 from brokers.adapters.types import MAX_BYTES, sum_stored_bytes
@@ -634,12 +634,14 @@ def _describe_pattern(pattern: str | None) -> str:
     return _("everything") if pattern == MATCH_ALL_PATTERN else _("names matching %s") % pattern
 
 
-def _patterns(permission: Permission | TopicPermission | None, names: Iterable[str]) -> list[str] | None:
+def _patterns(
+    permission: PermissionRow | TopicPermissionRow | None, names: Iterable[str]
+) -> list[str] | None:
     return None if permission is None else [getattr(permission, name) for name in names]
 
 
 def _with_omitted_patterns(
-    params: AnyPermission, before: Permission | TopicPermission | None, names: Sequence[str]
+    params: AnyPermission, before: PermissionRow | TopicPermissionRow | None, names: Sequence[str]
 ) -> AnyPermission:
     """Fill in the patterns that ``params`` omit from the existing permission."""
     omitted = [name for name in names if getattr(params, name) is None]
@@ -650,7 +652,7 @@ def _with_omitted_patterns(
     return params.replace(**{name: getattr(before, name) for name in omitted})
 
 
-def _find_permission(cluster: Cluster, params: PermissionParameters) -> Permission | None:
+def _find_permission(cluster: Cluster, params: PermissionParameters) -> PermissionRow | None:
     return next(iter(cluster.administration().permissions(user=params.user, vhost=params.vhost)), None)
 
 
@@ -684,7 +686,7 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
         return Plan(tuple(lines), (), basis, params)
 
     def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
-        cluster.administration().set_permission(Permission(**params.public_values()))
+        cluster.administration().set_permission(PermissionRow(**params.public_values()))
         return {"user": params.user, "vhost": params.vhost}
 
     def verify_result(
@@ -752,7 +754,7 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
         return Plan(lines, (), basis, params)
 
     def run(self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report) -> dict[str, Any]:
-        cluster.administration().set_topic_permission(TopicPermission(**params.public_values()))
+        cluster.administration().set_topic_permission(TopicPermissionRow(**params.public_values()))
         return {"user": params.user, "vhost": params.vhost, "exchange": params.exchange}
 
     def verify_result(
@@ -795,6 +797,6 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
         return verify_deleted(self.target(params), _find_topic_permission(cluster, params))
 
 
-def _find_topic_permission(cluster: Cluster, params: TopicPermissionParameters) -> TopicPermission | None:
+def _find_topic_permission(cluster: Cluster, params: TopicPermissionParameters) -> TopicPermissionRow | None:
     permissions = cluster.administration().topic_permissions(user=params.user, vhost=params.vhost)
     return next((row for row in permissions if row.exchange == params.exchange), None)

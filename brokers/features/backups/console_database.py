@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Collection, Generator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -103,13 +103,8 @@ def extract(store: Store, keys: Keys, manifest: Manifest, target: Path) -> str |
     return None if saved.secret_key is None else read(saved.secret_key).decode()
 
 
-def write_copy(
-    source: Path, target: Path, skipped_tables: Collection[str], rename: Callable[[str], str] = str
-) -> None:
-    """Copy a consistent snapshot of the database, without anything that would let its reader sign in.
-
-    ``rename`` is applied to the statements of the schema and to the names of the tables.
-    """
+def write_copy(source: Path, target: Path, skipped_tables: Collection[str]) -> None:
+    """Copy a consistent snapshot of the database, without anything that would let its reader sign in."""
     with closing(sqlite3.connect(target, isolation_level=None)) as database:
         database.execute("PRAGMA main.secure_delete = ON")  # Replaced values would remain in free pages.
         database.execute("PRAGMA main.synchronous = OFF")  # The copy is temporary.
@@ -120,8 +115,8 @@ def write_copy(
             "ORDER BY type != 'table'"
         ).fetchall()
         for kind, name, statement in schema:
-            database.execute(rename(statement))
+            database.execute(statement)
             if kind == "table" and name not in (*skipped_tables, _SESSIONS_TABLE):
-                database.execute(f'INSERT INTO main."{rename(name)}" SELECT * FROM live."{name}"')  # noqa: S608  Django's names
+                database.execute(f'INSERT INTO main."{name}" SELECT * FROM live."{name}"')  # noqa: S608  Django's names
         database.execute(_INVALIDATE_PASSWORD_LINKS)
         database.execute("COMMIT")

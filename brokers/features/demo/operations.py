@@ -15,7 +15,7 @@ from django.utils import timezone
 from brokers import models
 from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.types import Capability, DeliveryGate
 from brokers.backup_storage.store import Store
 from brokers.features.access.operations import find_vhost
@@ -129,7 +129,9 @@ class StartDemo(DemoOperation):
                 kind=models.MaskingRule.Kind.PATTERN, value=pattern, vhosts=shop.VHOST, demo=demo
             )
         cluster.administration().set_policy(
-            Policy(shop.VHOST, "shipping-breaker", f"^{shop.SHIPPING}$", "queues", 0, shop.SHIPPING_POLICY)
+            PolicyRow(
+                "shipping-breaker", f"^{shop.SHIPPING}$", "queues", 0, shop.SHIPPING_POLICY, vhost=shop.VHOST
+            )
         )
         with closing(traffic.connect(cluster, "demo-setup")) as client:
             shop.set_up(client)

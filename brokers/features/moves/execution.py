@@ -11,7 +11,7 @@ from typing import Any, Final
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
-from brokers.adapters.interfaces.topology import Overflow, Policy
+from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.types import Queue
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
@@ -66,7 +66,7 @@ def describe_transfers(
     link: ShovelLink,
     params: MoveParameters,
     pairs: Sequence[tuple[Queue, Queue]],
-    new_policies: Sequence[Policy] = (),
+    new_policies: Sequence[PolicyRow] = (),
     new_exchanges: Iterable[str] = (),
 ) -> dict[str, Transfer]:
     """Return a ``Transfer`` to check for message loss for each (source, destination) pair, by queue name.

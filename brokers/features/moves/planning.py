@@ -14,8 +14,8 @@ from brokers.adapters.interfaces.topology import (
     RESERVED_PREFIX,
     Arguments,
     Binding,
-    DestinationKind,
-    Exchange,
+    ExchangeRow,
+    ResourceKind,
     Topology,
 )
 from brokers.adapters.listing import ALL, Query
@@ -40,7 +40,7 @@ class TargetQueueSpec:
     arguments: Arguments
     dropped_arguments: tuple[str, ...]
     """Source arguments that the destination's queue type does not support."""
-    exchanges: tuple[Exchange, ...]
+    exchanges: tuple[ExchangeRow, ...]
     """Exchanges that are missing at the destination."""
     bindings: tuple[Binding, ...]
     existing: Queue | None
@@ -265,14 +265,14 @@ def estimate_duration(messages: int) -> str:
 def _incoming_bindings(queue: Queue, topology: Topology) -> list[Binding]:
     """Return the bindings that route to a queue, including exchange-to-exchange bindings."""
     bindings: list[Binding] = []
-    destinations: list[tuple[DestinationKind, str]] = [("queue", queue.name)]
+    destinations: list[tuple[ResourceKind, str]] = [(ResourceKind.QUEUE, queue.name)]
     for destination in destinations:  # the list grows during the loop
         for binding in topology.bindings(queue.vhost, destination=destination).rows:
             if binding.source.startswith(MOVE_PREFIX):
                 continue
             bindings.append(binding)
-            if ("exchange", binding.source) not in destinations:
-                destinations.append(("exchange", binding.source))
+            if (ResourceKind.EXCHANGE, binding.source) not in destinations:
+                destinations.append((ResourceKind.EXCHANGE, binding.source))
     return bindings
 
 

@@ -16,10 +16,10 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.adapters.interfaces.administration import Permission
+from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, ShovelRoute
-from brokers.adapters.interfaces.topology import Binding, Exchange
+from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.features.moves.inspection import InspectedParameters
 from brokers.features.moves.planning import QueueClients
@@ -117,9 +117,11 @@ class ShovelLink:
         tags = () if self.runs_in_destination else ("impersonator",)
         administration.set_user(self.name, password=self._password, tags=tags)
         if self.runs_in_destination:
-            permission = Permission(self.name, self.source_vhost, "^$", "^$", self._read_pattern)
+            permission = PermissionRow(
+                "^$", "^$", self._read_pattern, user=self.name, vhost=self.source_vhost
+            )
         else:
-            permission = Permission(self.name, self.target_vhost, "^$", f"^{self.name}", "^$")
+            permission = PermissionRow("^$", f"^{self.name}", "^$", user=self.name, vhost=self.target_vhost)
         administration.set_permission(permission)
 
     def uris(self) -> tuple[str, ...]:
@@ -217,7 +219,7 @@ class QueueShovel:
         """Start the shovel. ``delivery_limit`` is the source queue's limit. The destination must exist."""
         link, topology = self._link, self._link.target.topology()
         topology.declare_exchange(Exchange(link.target_vhost, self.name, "fanout", auto_delete=True))
-        topology.bind(Binding(link.target_vhost, self.name, "queue", self.queue))
+        topology.bind(Binding(link.target_vhost, self.name, ResourceKind.QUEUE, self.queue))
         uris = link.uris()
         source, target = (uris, ()) if link.runs_in_destination else ((), uris)
         route = ShovelRoute(self.queue, self.name, source, target, max_messages=max_messages)

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.control.mqtt import REPLICATED_QUEUES, RETAINED_QUEUE, topic_of
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
-from brokers.adapters.interfaces.mqtt import REPLICATED_QUEUES, RETAINED_QUEUE, topic_of
 from brokers.adapters.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import Filter

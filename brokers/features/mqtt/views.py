@@ -14,8 +14,8 @@ from django.shortcuts import render
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from brokers.adapters.control.mqtt import RETAINED_QUEUE, MqttSession, topic_of
 from brokers.adapters.errors import ClusterError, NotFound, RequestRejected
-from brokers.adapters.interfaces.mqtt import RETAINED_QUEUE, MqttSession, topic_of
 from brokers.adapters.listing import Listing, Query
 from brokers.features.mqtt.operations import DeleteRetained, DeleteSession, session_queues
 from brokers.framework.live.page import Context, Part, Rows

@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
+from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
 from brokers.adapters.types import Queue, QueueKey
 from brokers.framework.operations.base import (
@@ -300,7 +301,7 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
         queue = queues[0]
         bindings = (
             cluster.topology()
-            .bindings(queue.vhost, destination=("queue", queue.name), query=Query(count=1))
+            .bindings(queue.vhost, destination=(ResourceKind.QUEUE, queue.name), query=Query(count=1))
             .total
         )
         if bindings:

@@ -11,9 +11,9 @@ from django.db import connection
 from django.db.models import Q, QuerySet
 from django.utils import timezone
 
+from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
-from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.adapters.types import ClusterUpdate, Queue

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from django.conf import settings
 
-from brokers.adapters.interfaces.standby import OtherSite
+from brokers.adapters.control.standby import OtherSite
 from brokers.adapters.types import Node
 from brokers.backup_storage import remote
 from brokers.environment import env

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
-from brokers.adapters.interfaces.standby import LaggingQueue, OtherSite, SiteStatus
+from brokers.adapters.control.standby import LaggingQueue, OtherSite, SiteStatus
 from brokers.features.readiness.locations import site_warning
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name

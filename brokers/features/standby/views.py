@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 
-from brokers.adapters.interfaces.standby import ROLLBACK_VHOST, SiteStatus
+from brokers.adapters.control.standby import ROLLBACK_VHOST, SiteStatus
 from brokers.features.readiness.locations import site_warning
 from brokers.features.standby.operations.pairing import (
     ContinueAlone,

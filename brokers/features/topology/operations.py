@@ -12,7 +12,14 @@ from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.dead_letters import MessageSelector
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import (
+    DELAYED_EXCHANGE_TYPE,
+    Binding,
+    Exchange,
+    ExchangeRow,
+    PolicyRow,
+    ResourceKind,
+)
 from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
 from brokers.framework.operations.base import (
@@ -87,7 +94,12 @@ class BindingParameters(VHostParameters):
     @property
     def binding(self) -> Binding:
         return Binding(
-            self.vhost, self.source, self.destination_type, self.destination, self.routing_key, self.arguments
+            self.vhost,
+            self.source,
+            ResourceKind(self.destination_type),
+            self.destination,
+            self.routing_key,
+            self.arguments,
         )
 
 
@@ -116,12 +128,12 @@ class SetPolicyParameters(PolicyParameters):
     )
 
     @property
-    def policy(self) -> Policy:
+    def policy(self) -> PolicyRow:
         """The ``Policy`` to store. Valid only after ``plan()`` has filled in the omitted fields."""
-        return Policy(**self.public_values())
+        return PolicyRow(**self.public_values())
 
 
-def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> Exchange | None:
+def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> ExchangeRow | None:
     try:
         return cluster.topology().exchange(params.vhost, params.name)
     except NotFound:
@@ -140,7 +152,7 @@ def _find_binding(cluster: Cluster, params: BindingParameters) -> Binding | None
     return binding if binding in bindings else None
 
 
-def _find_policy(policies: Iterable[Policy], params: PolicyParameters) -> Policy | None:
+def _find_policy(policies: Iterable[PolicyRow], params: PolicyParameters) -> PolicyRow | None:
     key = (params.name, params.operator)
     return next((policy for policy in policies if (policy.name, policy.operator) == key), None)
 
@@ -397,13 +409,13 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         return differences(params.name, stored, params.public_values())
 
 
-def _merge_policy(before: Policy | None, params: SetPolicyParameters) -> SetPolicyParameters:
+def _merge_policy(before: PolicyRow | None, params: SetPolicyParameters) -> SetPolicyParameters:
     """Return the complete parameters of the policy that results from applying ``params`` to ``before``."""
     if before is None and params.pattern is None:
         raise PreconditionFailed(
             _("The policy %s does not exist. Specify a pattern to create it.") % params.name
         )
-    base = before or Policy(params.vhost, params.name, "")
+    base = before or PolicyRow(params.name, "", vhost=params.vhost)
     merged = {**base.definition, **(params.definition or {})}
     definition = {key: value for key, value in merged.items() if value is not None}
     if not definition:
@@ -419,7 +431,7 @@ def _merge_policy(before: Policy | None, params: SetPolicyParameters) -> SetPoli
 
 
 def _policy_lines(
-    params: SetPolicyParameters, before: Policy | None, queue_names: Sequence[str]
+    params: SetPolicyParameters, before: PolicyRow | None, queue_names: Sequence[str]
 ) -> Iterator[str]:
     values = {
         "name": params.name,
@@ -443,7 +455,7 @@ def _policy_lines(
 
 
 def _policy_warnings(
-    params: SetPolicyParameters, matches: bool, competing: Sequence[Policy]
+    params: SetPolicyParameters, matches: bool, competing: Sequence[PolicyRow]
 ) -> Iterator[str]:
     if not matches and params.apply_to != "exchanges":
         yield _("The pattern matches no existing queue. It may match queues that are declared later.")

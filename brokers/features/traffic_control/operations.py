@@ -9,8 +9,8 @@ from typing import Annotated, Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.types import Capability, DeliveryGate, Queue, QueueKey
 from brokers.framework.operations.base import Plan, PreconditionFailed
 from brokers.framework.operations.bulk import (

@@ -10,7 +10,7 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from brokers.adapters.interfaces.topology import Binding, Exchange, RoutingResult, RoutingStep, Topology
+from brokers.adapters.interfaces.topology import Binding, ExchangeRow, RoutingResult, RoutingStep, Topology
 from brokers.adapters.listing import Query
 from brokers.adapters.types import Queue
 from brokers.framework.live.graph import Edge, EdgeKind, Graph, Vertex, VertexKey, connected_to, lay_out
@@ -34,7 +34,7 @@ UrlBuilder = Callable[[VertexKey], str]
 class VHostTopology:
     """The exchanges and bindings of a virtual host. ``is_truncated`` means that there are more."""
 
-    exchanges: Sequence[Exchange]
+    exchanges: Sequence[ExchangeRow]
     bindings: Sequence[Binding]
     is_truncated: bool = False
 
@@ -94,7 +94,7 @@ def build_graph(
 
 
 def _vertex(
-    key: VertexKey, exchanges: dict[str, Exchange], queues: dict[str, Queue], url_for: UrlBuilder
+    key: VertexKey, exchanges: dict[str, ExchangeRow], queues: dict[str, Queue], url_for: UrlBuilder
 ) -> Vertex:
     kind, name = key
     if kind == "exchange":

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, final
 from django.utils.functional import Promise
 
 from brokers import models, trace_context
+from brokers.adapters.control.standby import LOCAL_VHOSTS
 from brokers.adapters.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
@@ -22,7 +23,6 @@ from brokers.adapters.errors import (
 )
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
-from brokers.adapters.interfaces.standby import LOCAL_VHOSTS
 from brokers.adapters.types import Capability, Queue, QueueKey
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter

@@ -14,8 +14,8 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
+from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.errors import ClusterError
-from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.embedded.engine.config import SITE_OPERATIONS, ClusterConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient

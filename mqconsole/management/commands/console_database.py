@@ -29,7 +29,6 @@ from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
 from brokers.text.translatable import gettext as _
-from mqconsole import pre_release_database
 from mqconsole.audit import chain
 
 MAX_CONSOLE_BACKUPS: Final = 24
@@ -100,7 +99,6 @@ class Command(BaseCommand):
             staged = Path(directory) / database.name
             secret_key = console_database.extract(store, keys, manifest, staged)
             _install_secret_key(manifest, secret_key)
-            pre_release_database.convert(staged)
             _prepare(staged, manifest)
             console_host.request_takeover(settings.MQ_HOME)
             for suffix in ("-wal", "-shm"):

@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from brokers import adapters
-from brokers.adapters.interfaces.administration import Permission, TopicPermission
+from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.framework.live import watcher
 from brokers.framework.live.state import Delta
 from brokers.models import Cluster, Operation
@@ -159,11 +159,15 @@ def test_permissions_are_set_and_cleared(admin: Client, fake: FakeCluster) -> No
     form = {"vhost": "/", "configure": "^shop", "write": "", "read": ".*"}
     assert admin.post(url("permission-set", "guest"), {**form, "read": "("}).status_code == 409
     assert admin.post(url("permission-set", "guest"), form).status_code == 302
-    assert administration.permissions(user="guest") == (Permission("guest", "/", "^shop", "", ".*"),)
+    assert administration.permissions(user="guest") == (
+        PermissionRow("^shop", "", ".*", user="guest", vhost="/"),
+    )
 
     topic = {"vhost": "/", "exchange": "amq.topic", "write": "^a", "read": "^b"}
     assert admin.post(url("topic-permission-set", "guest"), topic).status_code == 302
-    assert administration.topic_permissions() == (TopicPermission("guest", "/", "amq.topic", "^a", "^b"),)
+    assert administration.topic_permissions() == (
+        TopicPermissionRow("^a", "^b", user="guest", vhost="/", exchange="amq.topic"),
+    )
     assert "amq.topic" in admin.get(url("settings-user", "guest")).content.decode()
 
     for name, extra in (("topic-permission-clear", ("amq.topic",)), ("permission-clear", ())):

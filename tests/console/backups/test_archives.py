@@ -18,8 +18,8 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
+from brokers.adapters.control.logs import ArchiverReport
 from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.logs import ArchiverReport
 from brokers.backup_storage.archive import recovery
 from brokers.backup_storage.archive.manifest import Round, read_head, write_head
 from brokers.backup_storage.archive.queue_index import ArchivedLog, ArchivedLogs

@@ -15,7 +15,7 @@ from django.test import Client
 from brokers import models
 from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
-from brokers.adapters.interfaces.topology import EffectiveSettings, Policy
+from brokers.adapters.interfaces.topology import EffectiveSettings, PolicyRow
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.dead_letters import views as redrive_view
 from brokers.features.dead_letters.operations import Discard, Redrive
@@ -119,7 +119,7 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
     for action in ("redrive", "discard", "export"):
         assert "a look counts" in operator.get(f"{QUEUE_URL}{action}/").content.decode()
         assert operator.post(f"{QUEUE_URL}{action}/", {"typed": "orders.dead"}).status_code == 409
-    current_policy = Policy("/", "short", "dead$", priority=3, definition={"max-length": 10})
+    current_policy = PolicyRow("short", "dead$", vhost="/", priority=3, definition={"max-length": 10})
     fake.topology().policies_in_force["/", "orders.dead"] = EffectiveSettings(
         current_policy, None, (), (), ()
     )

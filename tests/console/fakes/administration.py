@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import (
     Administration,
-    Permission,
-    TopicPermission,
+    PermissionRow,
+    TopicPermissionRow,
     User,
     VHost,
 )
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster
@@ -28,8 +28,8 @@ class FakeAdministration(Administration):
         self.all_vhosts = {"/": VHost("/")}
         self.all_users = {"guest": User("guest", ("administrator",))}
         self.passwords: dict[str, str] = {"guest": "guest"}
-        self.all_permissions = {("guest", "/"): Permission("guest", "/", ".*", ".*", ".*")}
-        self.all_topic_permissions: dict[tuple[str, str, str], TopicPermission] = {}
+        self.all_permissions = {("guest", "/"): PermissionRow(".*", ".*", ".*", user="guest", vhost="/")}
+        self.all_topic_permissions: dict[tuple[str, str, str], TopicPermissionRow] = {}
         self._hashes: dict[str, str] = {}
         self._cluster = cluster
         self._check_available = check_available
@@ -120,12 +120,12 @@ class FakeAdministration(Administration):
         del self.all_users[name]
         self.all_permissions = {key: row for key, row in self.all_permissions.items() if key[0] != name}
 
-    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[Permission, ...]:
+    def permissions(self, *, user: str = "", vhost: str = "") -> tuple[PermissionRow, ...]:
         self._check_available()
         rows = self.all_permissions.values()
         return tuple(row for row in rows if user in ("", row.user) and vhost in ("", row.vhost))
 
-    def set_permission(self, permission: Permission) -> None:
+    def set_permission(self, permission: PermissionRow) -> None:
         self._vhost(permission.vhost)
         self.all_permissions[permission.user, permission.vhost] = permission
 
@@ -133,12 +133,12 @@ class FakeAdministration(Administration):
         self._check_available()
         self.all_permissions.pop((user, vhost), None)
 
-    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermission, ...]:
+    def topic_permissions(self, *, user: str = "", vhost: str = "") -> tuple[TopicPermissionRow, ...]:
         self._check_available()
         rows = self.all_topic_permissions.values()
         return tuple(row for row in rows if user in ("", row.user) and vhost in ("", row.vhost))
 
-    def set_topic_permission(self, permission: TopicPermission) -> None:
+    def set_topic_permission(self, permission: TopicPermissionRow) -> None:
         self._vhost(permission.vhost)
         self.all_topic_permissions[permission.user, permission.vhost, permission.exchange] = permission
 
@@ -146,7 +146,7 @@ class FakeAdministration(Administration):
         self._check_available()
         self.all_topic_permissions.pop((user, vhost, exchange), None)
 
-    def set_policy(self, policy: Policy) -> None:
+    def set_policy(self, policy: PolicyRow) -> None:
         self._vhost(policy.vhost)
         self._remove_policy(policy.vhost, policy.name, policy.operator)
         self._cluster.topology().all_policies.append(policy)

@@ -8,10 +8,10 @@ import time
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 
+from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.adapters.types import (
     ClusterUpdate,
     LeaderChange,

@@ -6,6 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from brokers.adapters.control.logs import (
+    ArchiveConfig,
+    ArchiverReport,
+    ArchiveState,
+    LoggedQueue,
+    LogHead,
+    LogPoll,
+    Logs,
+    ReadPosition,
+    TopologySnapshot,
+)
 from brokers.adapters.entries import (
     KIND_DATA,
     KIND_NOOP,
@@ -18,17 +29,6 @@ from brokers.adapters.entries import (
 )
 from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.interfaces.content import Chunk
-from brokers.adapters.interfaces.logs import (
-    ArchiveConfig,
-    ArchiverReport,
-    ArchiveState,
-    LoggedQueue,
-    LogHead,
-    LogPoll,
-    Logs,
-    ReadPosition,
-    TopologySnapshot,
-)
 from brokers.embedded.engine.core.queue.entries import (
     SettleOutcome,
     encode_batch,

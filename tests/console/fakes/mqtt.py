@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from brokers.adapters.control.mqtt import Mqtt, MqttSession, MqttSessionDetails, RetainedPage
 from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.mqtt import Mqtt, MqttSession, MqttSessionDetails, RetainedPage
 from brokers.adapters.listing import Listing, Query, paginate_rows
 from tests.console.fakes.messages import message
 

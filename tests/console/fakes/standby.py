@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from brokers.adapters.interfaces.standby import OtherSite, SiteStatus, Standby, StrandedQueue
+from brokers.adapters.control.standby import OtherSite, SiteStatus, Standby, StrandedQueue
 from brokers.embedded.engine.control.api import StandbyInvitation
 from brokers.embedded.engine.control.site_rows import ReplicationProgress
 

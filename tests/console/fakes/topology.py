@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
-    DestinationKind,
     EffectiveSettings,
     Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
     ReachedQueue,
+    ResourceKind,
     RoutingResult,
     RoutingStep,
     Topology,
+    Via,
 )
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows
 from brokers.adapters.types import Queue, QueueKey
@@ -37,31 +39,31 @@ class FakeTopology(Topology):
 
     def __init__(self, cluster: FakeCluster, check_available: Callable[[], None]) -> None:
         self.all_exchanges = {
-            ("/", name): Exchange("/", name, type, predeclared=True) for name, type in PREDECLARED.items()
+            ("/", name): ExchangeRow("/", name, type, predeclared=True) for name, type in PREDECLARED.items()
         }
         self.all_bindings: list[Binding] = []
-        self.all_policies: list[Policy] = []
+        self.all_policies: list[PolicyRow] = []
         self.routes: dict[tuple[str, str, str], RoutingResult] = {}
         self.policies_in_force: dict[QueueKey, EffectiveSettings] = {}
         self.purged: list[QueueKey] = []
         self._cluster = cluster
         self._check_available = check_available
 
-    def exchanges(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges(self, query: Query = ALL) -> Listing[ExchangeRow]:
         self._check_available()
         rows = [self._with_binding_counts(row) for row in self.all_exchanges.values()]
         if query.state:
             rows = [row for row in rows if row.type == query.state]
         return paginate_rows(rows, replace(query, state=""))
 
-    def exchange(self, vhost: str, name: str) -> Exchange:
+    def exchange(self, vhost: str, name: str) -> ExchangeRow:
         self._check_available()
         try:
             return self._with_binding_counts(self.all_exchanges[vhost, name])
         except KeyError:
             raise NotFound(f"there is no exchange {name!r} in vhost {vhost!r}") from None
 
-    def _with_binding_counts(self, row: Exchange) -> Exchange:
+    def _with_binding_counts(self, row: ExchangeRow) -> ExchangeRow:
         vhost_bindings = [b for b in self.all_bindings if b.vhost == row.vhost]
         return replace(
             row,
@@ -69,18 +71,18 @@ class FakeTopology(Topology):
             bindings_to=sum((b.kind, b.destination) == ("exchange", row.name) for b in vhost_bindings),
         )
 
-    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[Exchange]:
+    def exchanges_with_statistics(self, query: Query = ALL) -> Listing[ExchangeRow]:
         return self.exchanges(query)
 
-    def exchange_with_statistics(self, vhost: str, name: str) -> Exchange:
-        return self.exchange(vhost, name) if name else Exchange(vhost, "", predeclared=True)
+    def exchange_with_statistics(self, vhost: str, name: str) -> ExchangeRow:
+        return self.exchange(vhost, name) if name else ExchangeRow(vhost, "", predeclared=True)
 
     def bindings(
         self,
         vhost: str,
         *,
         source: str | None = None,
-        destination: tuple[DestinationKind, str] | None = None,
+        destination: tuple[ResourceKind, str] | None = None,
         query: Query = ALL,
     ) -> Listing[Binding]:
         self._check_available()
@@ -93,7 +95,7 @@ class FakeTopology(Topology):
         ]
         return paginate_rows(rows, replace(query, vhost=""))
 
-    def policies(self, vhost: str = "") -> tuple[Policy, ...]:
+    def policies(self, vhost: str = "") -> tuple[PolicyRow, ...]:
         self._check_available()
         return tuple(row for row in self.all_policies if vhost in ("", row.vhost))
 
@@ -110,14 +112,14 @@ class FakeTopology(Topology):
             return canned
         if not exchange:
             steps = (
-                [RoutingStep("", "queue", routing_key, "name")]
+                [RoutingStep("", ResourceKind.QUEUE, routing_key, Via.NAME)]
                 if (vhost, routing_key) in self._queues
                 else []
             )
         else:
             fanout = self.exchange(vhost, exchange).type == "fanout"
             steps = [
-                RoutingStep(b.source, b.kind, b.destination, "binding", b.routing_key, b.arguments)
+                RoutingStep(b.source, b.kind, b.destination, Via.BINDING, b.routing_key, b.arguments)
                 for b in self.bindings(vhost, source=exchange).rows
                 if fanout or b.routing_key == routing_key
             ]
@@ -174,7 +176,7 @@ class FakeTopology(Topology):
 
     def declare_exchange(self, exchange: Exchange) -> None:
         self._check_available()
-        self.all_exchanges.setdefault((exchange.vhost, exchange.name), exchange)
+        self.all_exchanges.setdefault((exchange.vhost, exchange.name), ExchangeRow(**asdict(exchange)))
 
     def delete_exchange(self, vhost: str, name: str, *, if_unused: bool = False) -> None:
         exchange_info = self.exchange(vhost, name)

@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from brokers.adapters.interfaces.traffic_control import MessageGroups, TrafficControl
+from brokers.adapters.control.traffic_control import MessageGroups, TrafficControl
 from brokers.adapters.types import DeliveryGate, Queue, QueueKey
 
 if TYPE_CHECKING:

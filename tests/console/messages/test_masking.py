@@ -12,10 +12,10 @@ import pytest
 from django.contrib.auth.models import Group
 from django.test import Client
 
+from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.retained import Retained
-from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups, TrafficControl
 from brokers.bodies.masking import MASK
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import PreconditionFailed, refuse_if_unmasking

@@ -15,7 +15,7 @@ from django.test import Client
 from brokers import adapters
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import ShovelRoute
-from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import Binding, ExchangeRow, PolicyRow, ResourceKind
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
@@ -61,11 +61,11 @@ def test_plan_lists_new_definitions_clients_and_missing_policies(
     }
     fake.put(queue("orders", arguments={"x-max-length": 50_000}, **statistics))
     topology = fake.topology()
-    topology.all_exchanges["/", "shop"] = Exchange("/", "shop", "topic")
-    topology.all_exchanges["/", "world"] = Exchange("/", "world", "fanout")
+    topology.all_exchanges["/", "shop"] = ExchangeRow("/", "shop", "topic")
+    topology.all_exchanges["/", "world"] = ExchangeRow("/", "world", "fanout")
     topology.all_bindings += [
-        Binding("/", "shop", "queue", "orders", "order.#"),
-        Binding("/", "world", "exchange", "shop"),
+        Binding("/", "shop", ResourceKind.QUEUE, "orders", "order.#"),
+        Binding("/", "world", ResourceKind.EXCHANGE, "shop"),
     ]
     worker = connection(1, name="billing")
     fake.clients().all_connections.append(worker)
@@ -84,7 +84,7 @@ def test_plan_lists_new_definitions_clients_and_missing_policies(
     ):
         assert expected in lines, expected
     assert "short" in warnings
-    shop.topology().all_policies.append(Policy("/", "short", ".*"))
+    shop.topology().all_policies.append(PolicyRow("short", ".*", vhost="/"))
     shop.put(queue("orders", messages=7))
     move_plan = plan(row)
     assert "Queue orders already exists in" in move_plan.lines[0]
@@ -203,7 +203,7 @@ def test_shovel_password_is_redacted_from_errors() -> None:
 
 
 def apply_policy(cluster: FakeCluster, settings: dict[str, object]) -> None:
-    cluster.topology().all_policies[:] = [Policy("/", "orders", "^orders$", definition=settings)]
+    cluster.topology().all_policies[:] = [PolicyRow("orders", "^orders$", vhost="/", definition=settings)]
 
 
 def test_move_is_rejected_if_a_full_destination_would_exhaust_the_delivery_limit(
@@ -243,9 +243,9 @@ def test_move_is_rejected_if_the_dead_letter_exchange_stays_behind(
     row: Cluster, fake: FakeCluster, shop: FakeCluster
 ) -> None:
     fake.put(queue("orders", arguments={"x-dead-letter-exchange": "dead"}))
-    fake.topology().all_exchanges["/", "dead"] = Exchange("/", "dead")
+    fake.topology().all_exchanges["/", "dead"] = ExchangeRow("/", "dead")
     assert "dead-letter exchange dead does not exist" in plan(row).refusal
-    shop.topology().all_exchanges["/", "dead"] = Exchange("/", "dead")
+    shop.topology().all_exchanges["/", "dead"] = ExchangeRow("/", "dead")
     assert not plan(row).refusal
 
 
@@ -266,9 +266,11 @@ def test_transient_objects_move_and_only_eligible_queues_change_type(
     monkeypatch.setattr(shop, "topology", lambda: RabbitMQTopology(Management((), "", "")))
     fake.put(queue("brief", type="classic", durable=False), queue("events", type="stream"))
     definitions["queues"].append(stub_api.queue("events", "stream"))
-    fake.topology().all_exchanges["/", "logs"] = Exchange("/", "logs", durable=False)
+    fake.topology().all_exchanges["/", "logs"] = ExchangeRow("/", "logs", durable=False)
     routes = [("news", "orders"), ("amq.topic", "brief"), ("logs", "orders")]
-    fake.topology().all_bindings += [Binding("/", source, "queue", to, "#") for source, to in routes]
+    fake.topology().all_bindings += [
+        Binding("/", source, ResourceKind.QUEUE, to, "#") for source, to in routes
+    ]
     moved = vhost_definitions(fake, "/", shop, "quorum")
     types = {item["name"]: item["arguments"]["x-queue-type"] for item in moved["queues"]}
     assert types == {"orders": "quorum", "brief": "classic", "events": "stream"}

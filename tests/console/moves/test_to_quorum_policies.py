@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum
@@ -12,8 +12,10 @@ from brokers.models import Cluster
 from tests.console.fakes.cluster import FakeCluster, queue
 
 POLICIES = [
-    Policy("/", "mirrors", ".*", "classic_queues", 9, {"ha-mode": "all", "dead-letter-exchange": "dead"}),
-    Policy("/", "short", ".*", "quorum_queues", 1, {"max-length": 2}),
+    PolicyRow(
+        "mirrors", ".*", "classic_queues", 9, {"ha-mode": "all", "dead-letter-exchange": "dead"}, vhost="/"
+    ),
+    PolicyRow("short", ".*", "quorum_queues", 1, {"max-length": 2}, vhost="/"),
 ]
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.adapters.types import Queue
@@ -18,7 +18,7 @@ def queue(type: str = "classic", present: int | None = 0, **arguments: Any) -> Q
     return Queue("/", "orders", type, arguments=named, messages=present, bytes=present and 10 * present)
 
 
-def behavior(subject: Queue, *policies: Policy, release: str = "4.2.5") -> QueueBehavior:
+def behavior(subject: Queue, *policies: PolicyRow, release: str = "4.2.5") -> QueueBehavior:
     return resolve_queue_behavior(release, subject, policies)
 
 
@@ -109,9 +109,9 @@ def test_priorities(destination: Queue, priorities: set[int | None] | None, expe
 
 
 def test_the_stricter_of_argument_policy_and_operator_policy_applies() -> None:
-    regular = Policy("/", "regular", ".*", "queues", 0, {"max-length": 500, "message-ttl": 5})
-    operator = Policy("/", "cap", ".*", "queues", 0, {"max-length": 100}, operator=True)
-    elsewhere = Policy("other", "cap", ".*", "queues", 9, {"max-length": 1})
+    regular = PolicyRow("regular", ".*", "queues", 0, {"max-length": 500, "message-ttl": 5}, vhost="/")
+    operator = PolicyRow("cap", ".*", "queues", 0, {"max-length": 100}, vhost="/", operator=True)
+    elsewhere = PolicyRow("cap", ".*", "queues", 9, {"max-length": 1}, vhost="other")
     settings = behavior(queue(max_length=1000), regular, operator, elsewhere).settings
     assert (settings.max_length, settings.ttl) == (100, 5)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.interfaces.topology import Overflow, Policy
+from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.adapters.types import Queue
@@ -27,8 +27,8 @@ DAY_MS = 86_400_000
 EXACT_COUNTERS = {"delivered": 3, "expired": 0}
 
 
-def policy(pattern: str, definition: dict[str, object], priority: int = 0) -> Policy:
-    return Policy("/", pattern, pattern, "queues", priority, definition)
+def policy(pattern: str, definition: dict[str, object], priority: int = 0) -> PolicyRow:
+    return PolicyRow(pattern, pattern, "queues", priority, definition, vhost="/")
 
 
 def test_tied_policies_combine_to_the_strictest_behavior() -> None:
@@ -56,7 +56,7 @@ def test_the_report_holds_unless_the_type_or_the_policies_are_about_to_change() 
     report = {"type": "classic", "effective_policy_definition": {"max-length": 99}}
     tied = [policy("^o", {"max-length": 10}), policy("s$", {"max-length": 99})]
 
-    def max_length(queue_type: str, *planned: Policy) -> int | None:
+    def max_length(queue_type: str, *planned: PolicyRow) -> int | None:
         return resolve_queue_behavior("4.2.5", queue(queue_type), tied, report, planned).settings.max_length
 
     assert max_length("classic") == max_length("classic", policy("^other", {"max-length": 1})) == 99

@@ -12,9 +12,9 @@ from django.test import Client
 from django.urls import reverse
 
 from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.administration import Permission, TopicPermission, User, VHost
+from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
-from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
 from brokers.features.nodes.operations import leadership, maintenance
 from brokers.framework.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
@@ -30,13 +30,13 @@ HELLO: Final = {"vhost": "/", "name": "hello"}
 QUEUES: Final = {"queues": [["/", "hello"], ["/", "orders"]]}
 BINDING: Final = {"vhost": "/", "source": "news", "destination_type": "queue", "destination": "hello"}
 GUEST: Final = {"user": "guest", "vhost": "/"}
-POLICY: Final = Policy(
-    "/",
+POLICY: Final = PolicyRow(
     "p",
     "^zz",
     "quorum_queues",
     -3,
     {"max-length": 5, "ha-params": ["a", "b"], "dead-letter-routing-key": "404", "x-plugin": {"on": True}},
+    vhost="/",
 )
 SHOP: Final = VHost(
     "shop", " Two\nlines", ("eu",), {"max-connections": 9}, tracing=True, default_queue_type="quorum"
@@ -106,13 +106,15 @@ def _broker(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) ->
     thin = queue("thin", replicas=(Replica("node1", "leader", 0), Replica("node2", "follower", 0)))
     fake.put(queue("hello", ready=3, messages=3), queue("orders", ready=3, messages=3), thin)
     fake.topology().declare_exchange(Exchange("/", "news", "topic"))
-    fake.topology().bind(Binding("/", "news", "queue", "hello", "old"))
+    fake.topology().bind(Binding("/", "news", ResourceKind.QUEUE, "hello", "old"))
     fake.clients().all_connections.append(replace(connection(1), user="guest"))
     administration = fake.administration()
     administration.all_vhosts["shop"] = SHOP
     administration.all_users["guest"] = User("guest", ("administrator", "team-a"), True, 1)
     administration.set_policy(POLICY)
-    administration.set_topic_permission(TopicPermission("guest", "/", "news", "^w", "^r"))
+    administration.set_topic_permission(
+        TopicPermissionRow("^w", "^r", user="guest", vhost="/", exchange="news")
+    )
 
 
 def operate(row: Cluster, name: str, /, **params: Any) -> Operation:
@@ -235,9 +237,11 @@ def test_omitted_parameters_stay_unchanged(row: Cluster, fake: FakeCluster) -> N
     operate(row, "set-broker-user", user="guest", password="secret")
     assert administration.all_users["guest"].tags == ("administrator", "team-a")
     operate(row, "set-permission", **GUEST, read="^a")
-    assert administration.permissions() == (Permission("guest", "/", ".*", ".*", "^a"),)
+    assert administration.permissions() == (PermissionRow(".*", ".*", "^a", user="guest", vhost="/"),)
     operate(row, "set-topic-permission", **GUEST, exchange="news", read="")
-    assert administration.topic_permissions() == (TopicPermission("guest", "/", "news", "^w", ""),)
+    assert administration.topic_permissions() == (
+        TopicPermissionRow("^w", "", user="guest", vhost="/", exchange="news"),
+    )
     operate(row, "set-policy", vhost="/", name="p", definition={"max-length": 6, "x-plugin": None})
     definition = {"max-length": 6, "ha-params": ["a", "b"], "dead-letter-routing-key": "404"}
     assert fake.topology().all_policies == [replace(POLICY, definition=definition)]

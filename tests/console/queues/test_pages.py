@@ -11,7 +11,15 @@ from django.http import QueryDict
 from django.template.loader import render_to_string
 from django.test import Client
 
-from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, Policy, PolicyCandidate, Setting
+from brokers.adapters.interfaces.topology import (
+    Binding,
+    Candidate,
+    EffectiveSettings,
+    Origin,
+    PolicyRow,
+    ResourceKind,
+    Setting,
+)
 from brokers.adapters.types import Queue, Replica
 from brokers.features.queues.views.lag import Lag, LagPage, growth_rate
 from brokers.features.queues.views.pages import QueuesPage
@@ -143,14 +151,14 @@ def test_consumer_page_identifies_stuck_consumers(viewer: Client, fake: FakeClus
 
 
 def test_setup_page_shows_bindings_policies_and_setting_sources(viewer: Client, fake: FakeCluster) -> None:
-    high, low = Policy("/", "high", "^hel", priority=5), Policy("/", "low", ".*")
-    fake.topology().all_bindings.append(Binding("/", "amq.topic", "queue", "hello", "a.*.b"))
+    high, low = PolicyRow("high", "^hel", vhost="/", priority=5), PolicyRow("low", ".*", vhost="/")
+    fake.topology().all_bindings.append(Binding("/", "amq.topic", ResourceKind.QUEUE, "hello", "a.*.b"))
     fake.topology().policies_in_force["/", "hello"] = EffectiveSettings(
         high,
         None,
-        (PolicyCandidate(high, True, "priority"), PolicyCandidate(low, False, "lower-priority")),
+        (Candidate(high, True, "priority"), Candidate(low, False, "lower-priority")),
         (),
-        (Setting("max-length", 100, "policy", (("policy", 100), ("argument", 500))),),
+        (Setting("max-length", 100, Origin.POLICY, ((Origin.POLICY, 100), (Origin.ARGUMENT, 500))),),
     )
     text = plain_text(get_html(viewer, "queue-setup", "/", "hello"))
     assert "high pattern ^hel, priority 5" in text

@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.interfaces.traffic_control import MessageGroup, MessageGroups
+from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
 from brokers.adapters.types import DeliveryGate
 from brokers.features.moves.planning import move_refusal

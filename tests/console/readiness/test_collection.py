@@ -14,7 +14,7 @@ from django.test import Client
 
 from brokers import hardware
 from brokers.backup_storage.errors import BackupError
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.features.backups import deletion, schedule
 from brokers.features.readiness import locations
 from brokers.features.readiness.collection import collect_facts
@@ -105,7 +105,7 @@ def test_a_failed_drill_counts_until_it_is_repeated(row: Cluster) -> None:
 def test_the_history_covers_only_a_backlog_within_the_retention(
     row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    policy = Policy("/", "short", ".*", definition={"retention-ms": 1000})
+    policy = PolicyRow("short", ".*", vhost="/", definition={"retention-ms": 1000})
     monkeypatch.setattr(fake.topology(), "all_policies", [policy])
     fake.queues.clear()
     fake.put(queue("covered", bytes=1000, oldest_age=60.0))

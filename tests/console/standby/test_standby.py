@@ -11,7 +11,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from brokers.adapters.interfaces.standby import ROLLBACK_VHOST, LaggingQueue, SiteStatus
+from brokers.adapters.control.standby import ROLLBACK_VHOST, LaggingQueue, SiteStatus
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, ReplicationProgress
 from brokers.features.standby.operations import promotion
 from brokers.framework.live.page import Renderer

@@ -8,7 +8,7 @@ import pytest
 from django.test import Client
 
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Exchange
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm
@@ -22,7 +22,7 @@ DELAYED_URL = f"{EXCHANGE_URL}delayed/"
 
 @pytest.fixture
 def delayed_cluster(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    fake.topology().all_exchanges["/", "later"] = Exchange("/", "later", DELAYED_EXCHANGE_TYPE)
+    fake.topology().all_exchanges["/", "later"] = ExchangeRow("/", "later", DELAYED_EXCHANGE_TYPE)
     delayed = [message(n, f"remind {n}", due=time.time() + 3600) for n in range(3)]
     fake.messages().stored["/", "later", DELAYED] = delayed
     monkeypatch.setattr(fake, "dead_letters", FakeDeadLetters)

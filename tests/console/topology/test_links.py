@@ -12,9 +12,10 @@ from django.test import Client
 from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.health import Endpoint, Health, Link, find_local_vhost
 from brokers.adapters.interfaces.shovels import LinkKey
-from brokers.embedded.engine.control.definition_rows import Policy
-from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, LinkState, ParameterRow
+from brokers.embedded.engine.control.definition_rows import PolicyRow
+from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, LinkState
 from brokers.embedded.engine.core.links.definitions import parse_uris
+from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.features.links.graph import link_graph
 from brokers.features.links.operations import DeleteLink, SetShovel
 from brokers.framework.operations import runner
@@ -130,7 +131,7 @@ def test_the_graph_connects_only_local_ends(uri: str, vhosts: list[str]) -> None
 )
 def test_embedded_links_are_down_unless_stopped_on_purpose(state: LinkState, role: str, down: int) -> None:
     answers = {
-        "list_parameters": [ParameterRow("/", "shovel", "out", STORED)],
+        "list_parameters": [Parameter("/", "shovel", "out", STORED)],
         "list_links": [LinkRow("/", "shovel", "out", state, LinkEnd(), LinkEnd(), backlog=1, unacked=2)],
         "policies": [],
         "snapshot": {"site_role": role},
@@ -166,11 +167,9 @@ def test_the_uri_decides_whether_an_end_is_local(uri: str, component: str, vhost
 @pytest.mark.parametrize(("vhosts", "down"), [([], 1), (["other"], 1), (["/"], 0)])
 def test_a_policy_with_a_missing_upstream_is_a_failed_link(vhosts: list[str], down: int) -> None:
     answers = {
-        "list_parameters": [
-            ParameterRow(vhost, "federation-upstream", "up", {"uri": URI}) for vhost in vhosts
-        ],
+        "list_parameters": [Parameter(vhost, "federation-upstream", "up", {"uri": URI}) for vhost in vhosts],
         "list_links": [],
-        "policies": [Policy("/", "events", "", definition={"federation-upstream": "up"})],
+        "policies": [PolicyRow("events", "", vhost="/", definition={"federation-upstream": "up"})],
         "snapshot": {},
     }
 

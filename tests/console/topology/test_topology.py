@@ -10,11 +10,13 @@ from brokers.adapters.interfaces.clients import Publisher, Publishers
 from brokers.adapters.interfaces.topology import (
     Binding,
     DeadLetterRoute,
-    Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
     ReachedQueue,
+    ResourceKind,
     RoutingResult,
     RoutingStep,
+    Via,
 )
 from brokers.adapters.listing import Listing
 from brokers.models import Operation
@@ -28,14 +30,16 @@ def shop(fake: FakeCluster) -> FakeCluster:
     """Add an exchange with two bound queues, a dead-letter exchange for one of them, and a policy."""
     topology = fake.topology()
     for name, kind in (("shop", "topic"), ("shop.dead", "fanout")):
-        topology.all_exchanges["/", name] = Exchange("/", name, kind)
+        topology.all_exchanges["/", name] = ExchangeRow("/", name, kind)
     fake.put(queue("orders", dead_letter_exchange="shop.dead"), queue("graves"))
     topology.all_bindings += [
-        Binding("/", "shop", "queue", "orders", "order.new"),
-        Binding("/", "shop", "queue", "hello", "greeting"),
-        Binding("/", "shop.dead", "queue", "graves"),
+        Binding("/", "shop", ResourceKind.QUEUE, "orders", "order.new"),
+        Binding("/", "shop", ResourceKind.QUEUE, "hello", "greeting"),
+        Binding("/", "shop.dead", ResourceKind.QUEUE, "graves"),
     ]
-    topology.all_policies.append(Policy("/", "short", "^orders", definition={"max-length": 10}, queues=1))
+    topology.all_policies.append(
+        PolicyRow("short", "^orders", vhost="/", definition={"max-length": 10}, queues=1)
+    )
     return fake
 
 
@@ -101,13 +105,13 @@ def test_an_exchange_is_declared_bound_unbound_and_deleted(operator: Client, sho
         )
         == 302
     )
-    assert Binding("/", "news", "queue", "hello", "a") in topology.all_bindings
+    assert Binding("/", "news", ResourceKind.QUEUE, "hello", "a") in topology.all_bindings
     html = _page(operator, "exchange", "/", "news")
     assert "hello" in html
     binding = {"destination": "hello", "destination_type": "queue", "routing_key": "a", "arguments": "{}"}
     query = "?" + "&".join(f"{name}={value}" for name, value in binding.items())
     assert _submit_dialog(operator, "unbind", "/", "news", query=query, typed="hello", **binding) == 302
-    assert Binding("/", "news", "queue", "hello", "a") not in topology.all_bindings
+    assert Binding("/", "news", ResourceKind.QUEUE, "hello", "a") not in topology.all_bindings
     assert _submit_dialog(operator, "exchange-delete", "/", "news", typed="news") == 302
     assert ("/", "news") not in topology.all_exchanges
     kinds = list(Operation.objects.order_by("pk").values_list("kind", flat=True))
@@ -130,7 +134,7 @@ def test_a_policy_is_planned_set_changed_and_deleted(operator: Client, shop: Fak
     assert "currently matches 1 queue: orders" in preview.content.decode()
     assert not Operation.objects.exists()
     assert _submit_dialog(operator, "policy-set", **fields) == 302
-    assert Policy("/", "long", "^o", "queues", 3, {"max-length": 5}) in shop.topology().all_policies
+    assert PolicyRow("long", "^o", "queues", 3, {"max-length": 5}, vhost="/") in shop.topology().all_policies
     assert "max-length: 10" in _page(operator, "policy-set", query="?name=short")
     assert _submit_dialog(operator, "policy-delete", "/", "short", typed="short") == 302
     assert [policy.name for policy in shop.topology().all_policies] == ["long"]
@@ -161,10 +165,10 @@ def test_the_route_test_describes_every_step_and_dead_letter_problem(
     viewer: Client, shop: FakeCluster
 ) -> None:
     path = (
-        RoutingStep("shop", "exchange", "fallback", "alternate"),
-        RoutingStep("fallback", "exchange", "later", "delay"),
-        RoutingStep("later", "queue", "orders", "binding", "order.#"),
-        RoutingStep("", "queue", "orders", "name"),
+        RoutingStep("shop", ResourceKind.EXCHANGE, "fallback", Via.ALTERNATE),
+        RoutingStep("fallback", ResourceKind.EXCHANGE, "later", Via.DELAY),
+        RoutingStep("later", ResourceKind.QUEUE, "orders", Via.BINDING, "order.#"),
+        RoutingStep("", ResourceKind.QUEUE, "orders", Via.NAME),
     )
     reached = (ReachedQueue("orders", path),)
     problems = ("", "no-exchange", "unroutable", "cycle")
@@ -189,7 +193,7 @@ def test_publishers_are_listed(viewer: Client, shop: FakeCluster, page: tuple[st
 
 
 def test_queue_is_bound_and_unbound_from_its_page(operator: Client, shop: FakeCluster) -> None:
-    binding = Binding("/", "shop", "queue", "graves", "late")
+    binding = Binding("/", "shop", ResourceKind.QUEUE, "graves", "late")
     _submit_dialog(operator, "queue-bind", "/", "graves", source="shop", routing_key="late")
     assert binding in shop.topology().all_bindings
     query = "?source=shop&routing_key=late"

@@ -10,7 +10,7 @@ import pytest
 from django.test import Client
 
 from brokers.adapters.interfaces.clients import Connection
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from tests.console.fakes.cluster import FakeCluster, queue
 
 pytestmark = pytest.mark.integration
@@ -48,5 +48,5 @@ def test_long_lists_are_exported_completely(viewer: Client, fake: FakeCluster) -
     template = Connection("0", "node1", "guest", "/", "127.0.0.1:1")
     fake.clients().all_connections = [replace(template, id=str(number)) for number in range(1200)]
     assert len(get_csv_rows(viewer, "connections/?format=csv")) == 1200
-    fake.topology().all_policies.append(Policy("/", "p", ".*", definition={"max-length": 5}))
+    fake.topology().all_policies.append(PolicyRow("p", ".*", vhost="/", definition={"max-length": 5}))
     assert get_csv_rows(viewer, "topology/policies/?format=csv")[0]["definition"] == '{"max-length": 5}'

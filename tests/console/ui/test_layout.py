@@ -13,7 +13,7 @@ from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import escape
 
-from brokers.adapters.interfaces.topology import Exchange
+from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.features.queues.views.pages import QueuesPage
 from brokers.framework.live.locale import Locale, time_zone_from_cookies
 from brokers.framework.live.page import Renderer
@@ -53,7 +53,7 @@ def test_search_finds_queues_nodes_and_pages(viewer: Client, typed: str, expecte
 
 def test_search_links_to_an_exchange(viewer: Client, fake: FakeCluster) -> None:
     for vhost, name in (("/", "shop & co"), ("billing", "shop")):
-        fake.topology().all_exchanges[vhost, name] = Exchange(vhost, name, "topic")
+        fake.topology().all_exchanges[vhost, name] = ExchangeRow(vhost, name, "topic")
     html = get_html(viewer, "search", query="?q=shop", hx_request="true")
     for key in fake.topology().all_exchanges:
         if "shop" in key[1]:

@@ -10,8 +10,8 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Self
 
+from brokers.adapters.control.logs import Logs
 from brokers.adapters.embedded.content import EmbeddedContent
-from brokers.adapters.embedded.logs import EmbeddedLogs
 from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import StoreFailed, StoreUnavailable
@@ -81,8 +81,8 @@ class Source:
 
         patch_attributes(LogSource, {"_read_log": read_until_damage})
 
-    def logs(self) -> EmbeddedLogs:
-        return EmbeddedLogs(self._call)
+    def logs(self) -> Logs:
+        return Logs(self._call)
 
     def content(self) -> EmbeddedContent:
         return EmbeddedContent(self._call)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
@@ -16,12 +16,12 @@ from brokers.adapters.types import Queue
 ORDERS = Queue("/", "orders", messages=5600, ready=5500, unacked=100, bytes=1_100_000, oldest_age=120.0)
 
 
-def lost(queue: Queue, definition: Mapping[str, object], *before: Policy) -> list[PredictedLoss]:
+def lost(queue: Queue, definition: Mapping[str, object], *before: PolicyRow) -> list[PredictedLoss]:
     return predict_losses(
         PolicyMatcher(),
         [queue],
         before,
-        [*before, Policy("/", "new", "^orders$", priority=5, definition=definition)],
+        [*before, PolicyRow("new", "^orders$", vhost="/", priority=5, definition=definition)],
     )
 
 
@@ -62,8 +62,8 @@ def test_queue_with_consumers_does_not_expire() -> None:
 
 
 def test_only_the_effective_policy_counts() -> None:
-    assert lost(ORDERS, {"max-length": 1000}, Policy("/", "stronger", ".*", priority=9)) == []
-    operator_policy = Policy("/", "bound", ".*", definition={"max-length": 500}, operator=True)
+    assert lost(ORDERS, {"max-length": 1000}, PolicyRow("stronger", ".*", vhost="/", priority=9)) == []
+    operator_policy = PolicyRow("bound", ".*", vhost="/", definition={"max-length": 500}, operator=True)
     assert lost(ORDERS, {"max-length": 1000}, operator_policy) == []
 
 
@@ -75,7 +75,9 @@ def test_stream_loses_messages_beyond_max_size_and_age() -> None:
 
 def test_policy_matches_by_queue_type_and_virtual_host() -> None:
     queues = [ORDERS, replace(ORDERS, vhost="other"), replace(ORDERS, type="classic"), Queue("/", "else")]
-    assert matching_queues(PolicyMatcher(), Policy("/", "p", "^ord", "quorum_queues"), queues) == [ORDERS]
+    assert matching_queues(PolicyMatcher(), PolicyRow("p", "^ord", "quorum_queues", vhost="/"), queues) == [
+        ORDERS
+    ]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,10 @@ def test_policy_matches_by_queue_type_and_virtual_host() -> None:
 def test_prediction_follows_the_rules_of_the_broker(
     pattern: str, priority: int, keys: Mapping[str, object], embedded: int, rabbitmq: int
 ) -> None:
-    before = [Policy("/", "a", ".*", definition={"delivery-limit": 5})]
-    after = [*before, Policy("/", "b", pattern, priority=priority, definition={"max-length": 1000, **keys})]
+    before = [PolicyRow("a", ".*", vhost="/", definition={"delivery-limit": 5})]
+    after = [
+        *before,
+        PolicyRow("b", pattern, vhost="/", priority=priority, definition={"max-length": 1000, **keys}),
+    ]
     for matcher, dropped in ((PolicyMatcher(), embedded), (RabbitMQPolicyMatcher((4, 2)), rabbitmq)):
         assert sum(loss.dropped for loss in predict_losses(matcher, [ORDERS], before, after)) == dropped

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.adapters.interfaces.topology import Binding, Exchange
+from brokers.adapters.interfaces.topology import Binding, ExchangeRow, ResourceKind
 from brokers.adapters.types import Queue
 from brokers.framework.live import topology_graph
 from brokers.framework.live.graph import Edge, Graph, Vertex, VertexKey, connected_to, lay_out
@@ -49,8 +49,8 @@ def _link(key: VertexKey) -> str:
 
 def test_similar_queues_are_collapsed_unless_focused() -> None:
     names = [f"q{n:03}" for n in range(200)]
-    bindings = [Binding("/", "all", "queue", name, name) for name in names]
-    parts = topology_graph.VHostTopology([Exchange("/", "all", "direct")], bindings)
+    bindings = [Binding("/", "all", ResourceKind.QUEUE, name, name) for name in names]
+    parts = topology_graph.VHostTopology([ExchangeRow("/", "all", "direct")], bindings)
     queues = [Queue("/", name) for name in names]
     folded = topology_graph.build_graph(parts, queues, _link)
     assert len(folded.vertices) == 1 + topology_graph.UNCOLLAPSED_QUEUES + 1
@@ -61,7 +61,9 @@ def test_similar_queues_are_collapsed_unless_focused() -> None:
 
 
 def test_dead_letter_edges_and_missing_exchanges_are_drawn() -> None:
-    parts = topology_graph.VHostTopology([Exchange("/", "in")], [Binding("/", "in", "queue", "work", "a")])
+    parts = topology_graph.VHostTopology(
+        [ExchangeRow("/", "in")], [Binding("/", "in", ResourceKind.QUEUE, "work", "a")]
+    )
     graph = topology_graph.build_graph(parts, [Queue("/", "work", dead_letter_exchange="gone")], _link)
     assert graph.vertices["exchange", "gone"].tone == "bad"
     assert {edge.kind for edge in graph.edges} == {"binding", "dead-letter"}

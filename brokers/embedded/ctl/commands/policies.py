@@ -10,14 +10,15 @@ from brokers.embedded.ctl.invocation import Invocation, parse_json_object
 from brokers.embedded.ctl.output import Table, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
+from brokers.embedded.engine.core.metadata.policies import Policy
 
 _SET_USAGE: Final = (
     "[--vhost <vhost>] [--priority <priority>] [--apply-to <kind>] <name> <pattern> <definition>"
 )
 
 
-def _read_policies(cli: Invocation, *, is_operator: bool) -> dict[str, Policy]:
+def _read_policies(cli: Invocation, *, is_operator: bool) -> dict[str, PolicyRow]:
     """Return the policies or the operator policies of the virtual host, by name."""
     rows = cli.call(api.ListPolicies(vhost=cli.vhost))
     return {row.name: row for row in rows if row.operator == is_operator}
@@ -47,7 +48,7 @@ def _set(cli: Invocation, command: type[api.SetPolicy], label: str) -> None:
     )
     cli.require_vhost()
     apply_to = cli.options.get("apply-to", "all")
-    cli.change(command(name, pattern, parse_json_object(definition), apply_to, priority, vhost=cli.vhost))
+    cli.change(command(Policy(name, pattern, apply_to, priority, parse_json_object(definition)), cli.vhost))
 
 
 def _clear(cli: Invocation, command: type[api.DeletePolicy], *, is_operator: bool) -> None:

@@ -16,6 +16,7 @@ from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.definition_rows import User
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata import passwords
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 
 NO_LIMIT: Final = -1
 _PATTERNS: Final = ("configure", "write", "read")
@@ -171,7 +172,7 @@ def set_permissions(cli: Invocation) -> None:
     name, configure, write, read = cli.arguments
     cli.announce(f'Setting permissions for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)
-    cli.change(api.SetPermissions(user=name, vhost=cli.vhost, configure=configure, write=write, read=read))
+    cli.change(api.SetPermissions(Permission(configure, write, read), name, cli.vhost))
 
 
 @commands.add("set_permissions_globally", "<username> <conf> <write> <read>")
@@ -181,9 +182,7 @@ def set_permissions_globally(cli: Invocation) -> None:
     cli.announce(f'Setting permissions for user "{name}" in all virtual hosts ...')
     _require_user(cli, name)
     for vhost in cli.call(api.ListVhosts()):
-        cli.change(
-            api.SetPermissions(user=name, vhost=vhost.name, configure=configure, write=write, read=read)
-        )
+        cli.change(api.SetPermissions(Permission(configure, write, read), name, vhost.name))
 
 
 @commands.add("clear_permissions", "[--vhost <vhost>] <username>")
@@ -219,7 +218,7 @@ def set_topic_permissions(cli: Invocation) -> None:
     name, exchange, write, read = cli.arguments
     cli.announce(f'Setting topic permissions on "{exchange}" for user "{name}" in vhost "{cli.vhost}" ...')
     _require_user_and_vhost(cli, name)
-    cli.change(api.SetTopicPermissions(user=name, vhost=cli.vhost, exchange=exchange, write=write, read=read))
+    cli.change(api.SetTopicPermissions(TopicPermission(write, read), name, cli.vhost, exchange))
 
 
 @commands.add("clear_topic_permissions", "[--vhost <vhost>] <username> [<exchange>]")

@@ -1,16 +1,18 @@
-"""Control API rows for definitions: virtual hosts, users, exchanges, bindings and policies. See ``rows``."""
+"""Control API rows for definitions. See ``rows``.
+
+A row extends the core's entity with its owner or its statistics. ``User`` and ``VHost`` do not, because the core's
+types hold the password hash and the whole topology. AMQP tables have their JSON form (see ``table_values``).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal
 
-from brokers.embedded.engine.core.metadata.selection_reason import SelectionReason
-
-DestinationKind = Literal["queue", "exchange"]
-Arguments = Mapping[str, object]
-SettingOrigin = Literal["argument", "policy", "operator policy", "default"]
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.setting_sources import Candidate, Setting
+from brokers.embedded.engine.core.metadata.topology import Exchange, Permission, TopicPermission
+from brokers.embedded.engine.core.routing.tracing import RoutingStep, Via
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,39 +50,27 @@ class User:
     limits: Mapping[str, int] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class Permission:
-    """A user's permissions in a virtual host, as regular expressions over names. An empty one matches nothing."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PermissionRow(Permission):
+    """The permissions of ``user`` in ``vhost``."""
 
     user: str
     vhost: str
-    configure: str = ""
-    write: str = ""
-    read: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class TopicPermission:
-    """The routing keys with which a user may publish (``write``) and bind (``read``) on a topic exchange."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicPermissionRow(TopicPermission):
+    """The permissions of ``user`` on a topic exchange."""
 
     user: str
     vhost: str
     exchange: str
-    write: str = ""
-    read: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Exchange:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeRow(Exchange):
     """An exchange. Rates are in messages per second. A statistic is None if it was not reported."""
 
-    vhost: str
-    name: str
-    type: str = "direct"
-    durable: bool = True
-    auto_delete: bool = False
-    internal: bool = False
-    arguments: Arguments = field(default_factory=dict)
     bindings_from: int = 0
     bindings_to: int = 0
     policy: str | None = None
@@ -101,70 +91,15 @@ class Exchange:
     return_rate: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Binding:
-    """A binding from the exchange ``source`` to a queue or another exchange."""
-
-    vhost: str
-    source: str
-    kind: DestinationKind
-    destination: str
-    routing_key: str = ""
-    arguments: Arguments = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class Policy:
+@dataclass(frozen=True, kw_only=True)
+class PolicyRow(Policy):
     """A policy, or an operator policy, of a virtual host."""
 
     vhost: str
-    name: str
-    pattern: str
-    apply_to: str = "all"
-    priority: int = 0
-    definition: Arguments = field(default_factory=dict)
     operator: bool = False
     queues: int = 0
     """The number of queues to which the policy applies."""
     exchanges: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class PolicyCandidate:
-    """A policy whose pattern matches a queue. ``in_force`` marks the one that applies, and ``why`` explains it."""
-
-    policy: Policy
-    in_force: bool
-    why: SelectionReason
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """An effective setting of a queue, named without the ``x-`` prefix.
-
-    ``origins`` lists each source that sets it, with its value, starting with the one that takes effect.
-    """
-
-    name: str
-    value: object
-    origin: SettingOrigin
-    origins: tuple[tuple[SettingOrigin, object], ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class RoutingStep:
-    """One routing hop from an exchange to a queue or another exchange.
-
-    ``via`` is ``binding`` (with ``routing_key`` and ``arguments``), ``name`` (the default exchange),
-    ``alternate`` (no binding matched) or ``delay`` (the message first waits in a delayed exchange).
-    """
-
-    source: str
-    kind: DestinationKind
-    destination: str
-    via: Literal["binding", "name", "alternate", "delay", "random"]
-    routing_key: str = ""
-    arguments: Arguments = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +144,7 @@ class RoutingResult:
     @property
     def is_random(self) -> bool:
         """True if an exchange chooses among the ``reached`` queues, so that not all of them get the message."""
-        return any(step.via == "random" for step in self.steps)
+        return any(step.via == Via.RANDOM for step in self.steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +153,7 @@ class EffectiveSettings:
 
     policy: Policy | None
     operator_policy: Policy | None
-    candidates: tuple[PolicyCandidate, ...]
+    candidates: tuple[Candidate, ...]
     """The matching policies by priority, the effective one first. ``operator_candidates`` has the same order."""
-    operator_candidates: tuple[PolicyCandidate, ...]
+    operator_candidates: tuple[Candidate, ...]
     settings: tuple[Setting, ...]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
-from brokers.embedded.engine.control.definition_rows import Policy
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM
@@ -254,7 +254,7 @@ class Item:
         return self.section == "parameters" and self["component"] in (SHOVEL, UPSTREAM)
 
     @property
-    def policy(self) -> Policy | None:
+    def policy(self) -> PolicyRow | None:
         """The policy or operator policy that the item defines, if it is one and is well-formed."""
         is_operator = self.section == "parameters" and self["component"] == OPERATOR_POLICY
         value = self["value"] if is_operator else self.row if self.section == "policies" else None
@@ -264,8 +264,14 @@ class Item:
         pattern, priority, definition = rules["pattern"], rules["priority"], rules["definition"]
         if not (isinstance(pattern, str) and isinstance(priority, int) and isinstance(definition, Mapping)):
             return None
-        return Policy(
-            self["vhost"], self["name"], pattern, rules["apply-to"], priority, definition, is_operator
+        return PolicyRow(
+            self["name"],
+            pattern,
+            rules["apply-to"],
+            priority,
+            definition,
+            vhost=self["vhost"],
+            operator=is_operator,
         )
 
     def differing_fields(self, present: Item) -> list[str]:

@@ -1,24 +1,12 @@
-"""Rows for runtime parameters, and for the shovels and federation links that they define."""
+"""Rows for shovels and federation links."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 LinkState = Literal["starting", "running", "blocked", "paused", "error", "stopped"]
 """A ``blocked`` link is connected, but its destination accepts no messages. A ``stopped`` one runs on no node."""
-
-
-@dataclass(frozen=True, slots=True)
-class ParameterRow:
-    """A runtime parameter. The passwords in ``value`` are masked."""
-
-    vhost: str
-    component: str
-    name: str
-    value: Any
-    owner: str | None = None
-    is_paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)

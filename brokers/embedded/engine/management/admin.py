@@ -10,11 +10,11 @@ import secrets
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control import definition_rows as rows
-from brokers.embedded.engine.control.link_rows import ParameterRow
 from brokers.embedded.engine.control.message_codec import parse_table
 from brokers.embedded.engine.control.protocol import as_bad_params, bad_params
 from brokers.embedded.engine.control.rows import Row
@@ -23,9 +23,9 @@ from brokers.embedded.engine.core.links.admission import assign_imported_owner, 
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.embedded.engine.core.metadata.parameters import UPSTREAM_SET
+from brokers.embedded.engine.core.metadata.parameters import UPSTREAM_SET, Parameter
 from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
-from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.definitions import permission_rows, topic_permission_rows
 from brokers.embedded.engine.management.parameters import admit, find_author
@@ -41,7 +41,7 @@ class DefinitionsApi(Api, ABC):
         """Apply ``command`` and return its result value. Raise ControlError if it is rejected."""
 
     @abstractmethod
-    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
+    async def _execute(self, command: api.Command[Any], vhost: str, method: m.Method) -> m.Method | None:
         """Execute an AMQP method as a client would, with the permissions of any ``actor``, and return the reply."""
 
     # -- users and permissions ------------------------------------------------------------------------
@@ -76,14 +76,14 @@ class DefinitionsApi(Api, ABC):
     async def do_delete_user(self, command: api.DeleteUser) -> None:
         await self._commit(commands.delete_user(command.name))
 
-    async def do_list_permissions(self, command: api.ListPermissions) -> list[rows.Permission]:
-        return [rows.Permission(**row) for row in permission_rows(self._state) if _matches(row, command)]
+    async def do_list_permissions(self, command: api.ListPermissions) -> list[rows.PermissionRow]:
+        return [rows.PermissionRow(**row) for row in permission_rows(self._state) if _matches(row, command)]
 
     async def do_set_permissions(self, command: api.SetPermissions) -> api.Created:
-        user, vhost = command.user, command.vhost
+        user, vhost, granted = command.user, command.vhost, command.permission
         is_new = vhost not in self._state.permissions.get(user, {})
         await self._commit(
-            commands.set_permissions(user, vhost, command.configure, command.write, command.read)
+            commands.set_permissions(user, vhost, granted.configure, granted.write, granted.read)
         )
         return {"created": is_new}
 
@@ -96,18 +96,18 @@ class DefinitionsApi(Api, ABC):
 
     async def do_list_topic_permissions(
         self, command: api.ListTopicPermissions
-    ) -> list[rows.TopicPermission]:
+    ) -> list[rows.TopicPermissionRow]:
         return [
-            rows.TopicPermission(**row)
+            rows.TopicPermissionRow(**row)
             for row in topic_permission_rows(self._state)
             if _matches(row, command)
         ]
 
     async def do_set_topic_permissions(self, command: api.SetTopicPermissions) -> api.Created:
-        user, vhost = command.user, command.vhost
+        user, vhost, granted = command.user, command.vhost, command.permission
         is_new = vhost not in self._state.topic_permissions.get(user, {})
         await self._commit(
-            commands.set_topic_permissions(user, vhost, command.exchange, command.write, command.read)
+            commands.set_topic_permissions(user, vhost, command.exchange, granted.write, granted.read)
         )
         return {"created": is_new}
 
@@ -153,11 +153,9 @@ class DefinitionsApi(Api, ABC):
 
     # -- runtime parameters ---------------------------------------------------------------------------
 
-    async def do_list_parameters(self, command: api.ListParameters) -> list[ParameterRow]:
+    async def do_list_parameters(self, command: api.ListParameters) -> list[Parameter]:
         return [
-            ParameterRow(
-                item.vhost, item.component, item.name, mask_value(item.value), item.owner, item.is_paused
-            )
+            replace(item, value=mask_value(item.value))
             for item in self._state.parameters()
             if command.vhost in (None, item.vhost)
         ]
@@ -192,8 +190,8 @@ class DefinitionsApi(Api, ABC):
         return await self._put_policy(command, operator=True)
 
     async def _put_policy(self, command: api.SetPolicy, operator: bool) -> api.Created:
-        definition = parse_table(command.definition, "definition")
-        policy = Policy(command.name, command.pattern, command.apply_to, command.priority, definition)
+        definition = parse_table(command.policy.definition, "definition")
+        policy = replace(command.policy, definition=definition)
         vhost = self._vhost(command.vhost)
         check_upstream_use(vhost.parameters, definition, find_author(self._state, command))
         is_new = policy.name not in (vhost.operator_policies if operator else vhost.policies)
@@ -213,38 +211,43 @@ class DefinitionsApi(Api, ABC):
         method = m.QueueDeclare(
             command.name, durable=command.durable, auto_delete=command.auto_delete, arguments=arguments
         )
-        reply = await self._execute(command, _check_encodable(method))
+        reply = await self._execute(command, command.vhost, _check_encodable(method))
         return {"name": reply.queue if isinstance(reply, m.QueueDeclareOk) else command.name}
 
     async def do_delete_queue(self, command: api.DeleteQueue) -> api.Removed:
         check_exists(self._vhost(command.vhost), queue=command.name)
         method = m.QueueDelete(command.name, if_unused=command.if_unused, if_empty=command.if_empty)
-        reply = await self._execute(command, method)
+        reply = await self._execute(command, command.vhost, method)
         return {"messages": reply.message_count if isinstance(reply, m.QueueDeleteOk) else 0}
 
     async def do_purge_queue(self, command: api.PurgeQueue) -> api.Removed:
-        reply = await self._execute(command, m.QueuePurge(queue=command.name))
+        reply = await self._execute(command, command.vhost, m.QueuePurge(queue=command.name))
         return {"messages": reply.message_count if isinstance(reply, m.QueuePurgeOk) else 0}
 
     async def do_declare_exchange(self, command: api.DeclareExchange) -> None:
+        exchange = command.exchange
         method = m.ExchangeDeclare(
-            exchange=command.name,
-            type=command.type,
-            durable=command.durable,
-            auto_delete=command.auto_delete,
-            internal=command.internal,
-            arguments=parse_table(command.arguments, "arguments"),
+            exchange=exchange.name,
+            type=exchange.type,
+            durable=exchange.durable,
+            auto_delete=exchange.auto_delete,
+            internal=exchange.internal,
+            arguments=parse_table(exchange.arguments, "arguments"),
         )
-        await self._execute(command, _check_encodable(method))
+        await self._execute(command, exchange.vhost, _check_encodable(method))
 
     async def do_delete_exchange(self, command: api.DeleteExchange) -> None:
-        await self._execute(command, m.ExchangeDelete(exchange=command.name, if_unused=command.if_unused))
+        await self._execute(
+            command, command.vhost, m.ExchangeDelete(exchange=command.name, if_unused=command.if_unused)
+        )
 
     async def do_bind(self, command: api.Bind) -> None:
-        await self._execute(command, _check_encodable(_binding_method(command, m.QueueBind, m.ExchangeBind)))
+        method = _binding_method(command.binding, m.QueueBind, m.ExchangeBind)
+        await self._execute(command, command.binding.vhost, _check_encodable(method))
 
     async def do_unbind(self, command: api.Unbind) -> None:
-        await self._execute(command, _binding_method(command, m.QueueUnbind, m.ExchangeUnbind))
+        method = _binding_method(command.binding, m.QueueUnbind, m.ExchangeUnbind)
+        await self._execute(command, command.binding.vhost, method)
 
 
 class AdminApi(ManagementApi, DefinitionsApi):
@@ -298,8 +301,8 @@ class AdminApi(ManagementApi, DefinitionsApi):
     async def _commit(self, command: commands.Command) -> Row:
         return await self._committer.commit(command)
 
-    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
-        vhost = self._vhost(command.vhost).name
+    async def _execute(self, command: api.Command[Any], vhost: str, method: m.Method) -> m.Method | None:
+        vhost = self._vhost(vhost).name
         actor = command.actor
         user = None if actor is None or actor.is_tool else self._principal(actor, command.required_login)
         if user is not None:
@@ -323,12 +326,12 @@ def _matches(permission: Row, query: api.PermissionsQuery[Any]) -> bool:
 
 
 def _binding_method(
-    command: api.Bind,
+    binding: Binding,
     queue: type[m.QueueBind] | type[m.QueueUnbind],
     exchange: type[m.ExchangeBind] | type[m.ExchangeUnbind],
 ) -> m.Method:
-    source, destination, key = command.source, command.destination, command.routing_key
-    binding_arguments = parse_table(command.arguments, "arguments")
-    if command.kind == "queue":
+    source, destination, key = binding.source, binding.destination, binding.routing_key
+    binding_arguments = parse_table(binding.arguments, "arguments")
+    if binding.kind is ResourceKind.QUEUE:
         return queue(queue=destination, exchange=source, routing_key=key, arguments=binding_arguments)
     return exchange(destination=destination, source=source, routing_key=key, arguments=binding_arguments)

@@ -50,7 +50,7 @@ class RecordedCalls:
 
 
 def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> Row:
-    params = structs.asdict(command)
+    params = command.to_params() if isinstance(command, api.EntityCommand) else structs.asdict(command)
     outcome = result if isinstance(result, dict) else {}
     if change is api.OTHER_CALL:
         names = (str(params[key])[:MAX_NAME_CHARS] for key in ("vhost", "name", "node") if params.get(key))

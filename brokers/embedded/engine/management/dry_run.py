@@ -68,10 +68,10 @@ class DryRun(DefinitionsApi):
             raise to_control_error(result.error)
         return result.value if isinstance(result.value, dict) else {}
 
-    async def _execute(self, command: api.VhostCommand[Any], method: m.Method) -> m.Method | None:
+    async def _execute(self, command: api.Command[Any], vhost: str, method: m.Method) -> m.Method | None:
         nodes = list(self._state.nodes)
         context = Context(
-            self._vhost(command.vhost).name,
+            self._vhost(vhost).name,
             user=None,
             connection="",
             node=nodes[0],

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
-from typing import Any
+from typing import Any, TypeVar
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control import definition_rows as rows
@@ -31,6 +31,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     Binding,
     Destination,
     Exchange,
+    QueueInfo,
     ResourceKind,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -53,6 +54,8 @@ from brokers.embedded.engine.management.exchange_traffic import ClusterTraffic
 from brokers.embedded.engine.node.cluster.rpc import check_exists, queue_of
 from brokers.embedded.engine.node.pacing import Pacer
 
+_Entity = TypeVar("_Entity", Binding, Policy, RoutingStep)
+
 
 class TopologyApi(ManagementApi):
     """Read-only methods for exchanges, bindings, policies and routing."""
@@ -62,7 +65,7 @@ class TopologyApi(ManagementApi):
 
     # -- lists ----------------------------------------------------------------------------------------
 
-    async def do_find_exchanges(self, command: api.FindExchanges) -> Listing[rows.Exchange]:
+    async def do_find_exchanges(self, command: api.FindExchanges) -> Listing[rows.ExchangeRow]:
         query, has_statistics = command.query, command.statistics
         traffic = None
         if has_statistics and query.sort in EXCHANGE_STATISTICS:
@@ -87,7 +90,7 @@ class TopologyApi(ManagementApi):
             page_rows, total, await self._add_statistics(page_rows, traffic) if has_statistics else ()
         )
 
-    async def do_exchange(self, command: api.GetExchange) -> rows.Exchange:
+    async def do_exchange(self, command: api.GetExchange) -> rows.ExchangeRow:
         vhost, name = self._vhost(command.vhost), command.name
         if not command.statistics:
             check_exists(vhost, exchange=name)
@@ -98,7 +101,7 @@ class TopologyApi(ManagementApi):
         return exchange_rows[0]
 
     async def _add_statistics(
-        self, exchange_rows: list[rows.Exchange], traffic: ClusterTraffic | None = None
+        self, exchange_rows: list[rows.ExchangeRow], traffic: ClusterTraffic | None = None
     ) -> list[str]:
         """Add the statistics to ``exchange_rows``, and return the names of the nodes that did not answer."""
         keys = [(row.vhost, row.name) for row in exchange_rows]
@@ -108,7 +111,7 @@ class TopologyApi(ManagementApi):
             await pacer.pace()
         return traffic.silent
 
-    async def _exchange_rows(self, exchanges: Iterable[Exchange]) -> list[rows.Exchange]:
+    async def _exchange_rows(self, exchanges: Iterable[Exchange]) -> list[rows.ExchangeRow]:
         exchange_rows, pacer = [], Pacer()
         for exchange in exchanges:
             if exchange.vhost in self._state.vhosts:  # It can be deleted during a pause.
@@ -116,12 +119,12 @@ class TopologyApi(ManagementApi):
             await pacer.pace()
         return exchange_rows
 
-    def _exchange_row(self, exchange: Exchange) -> rows.Exchange:
+    def _exchange_row(self, exchange: Exchange) -> rows.ExchangeRow:
         vhost = self._state.vhosts[exchange.vhost]
         if exchange.name == DEFAULT_EXCHANGE:
-            return rows.Exchange(**fields_to_json(exchange), predeclared=True)
+            return rows.ExchangeRow(**fields_to_json(exchange), predeclared=True)
         policy = select_policy(vhost.policies.values(), exchange.name, "exchanges")
-        return rows.Exchange(
+        return rows.ExchangeRow(
             **fields_to_json(exchange),
             bindings_from=len(vhost.bindings_from(exchange.name)),
             bindings_to=len(vhost.bindings_to((ResourceKind.EXCHANGE, exchange.name))),
@@ -130,7 +133,7 @@ class TopologyApi(ManagementApi):
             predeclared=exchange.name.startswith(RESERVED_PREFIX),
         )
 
-    async def do_find_bindings(self, command: api.FindBindings) -> Listing[rows.Binding]:
+    async def do_find_bindings(self, command: api.FindBindings) -> Listing[Binding]:
         query, vhost = command.query, self._vhost("/" if command.vhost is None else command.vhost)
         bindings = _stored_bindings(vhost, command.source, _destination(command))
         if vhost.mqtt.subscriptions:  # They would push the applications' bindings off the first page.
@@ -140,9 +143,9 @@ class TopologyApi(ManagementApi):
             replace(query, vhost=""),
             lambda binding: (binding.source, binding.destination, binding.routing_key),
         )
-        return Listing([*map(_binding, page)], total)
+        return Listing([*map(_in_json_form, page)], total)
 
-    async def do_list_exchanges(self, command: api.ListExchanges) -> list[rows.Exchange]:
+    async def do_list_exchanges(self, command: api.ListExchanges) -> list[rows.ExchangeRow]:
         exchange_rows = await self._exchange_rows(
             exchange
             for vhost in self._selected_vhosts(command.vhost)
@@ -152,13 +155,13 @@ class TopologyApi(ManagementApi):
             await self._add_statistics(exchange_rows)
         return exchange_rows
 
-    async def do_list_bindings(self, command: api.ListBindings) -> list[rows.Binding]:
+    async def do_list_bindings(self, command: api.ListBindings) -> list[Binding]:
         source, target = command.source, _destination(command)
         binding_rows, pacer = [], Pacer()
         for vhost in self._selected_vhosts(command.vhost):
             stored = list(_stored_bindings(vhost, source, target))  # Copied, because this loop yields.
             for binding in chain(_default_bindings(vhost, source, target), stored):
-                binding_rows.append(_binding(binding))
+                binding_rows.append(_in_json_form(binding))
                 await pacer.pace()
         return binding_rows
 
@@ -167,7 +170,7 @@ class TopologyApi(ManagementApi):
 
     # -- policies -------------------------------------------------------------------------------------
 
-    async def do_policies(self, command: api.ListPolicies) -> list[rows.Policy]:
+    async def do_policies(self, command: api.ListPolicies) -> list[rows.PolicyRow]:
         policies = []
         for vhost in self._vhosts(command.vhost):
             queues = Counter(
@@ -199,16 +202,13 @@ class TopologyApi(ManagementApi):
 
     async def do_queue_settings(self, command: api.GetQueueSettings) -> rows.EffectiveSettings:
         info, vhost = queue_of(self._state, command), self._vhost(command.vhost)
-        candidates = _candidates(vhost, matching_policies(vhost.policies.values(), info), operator=False)
-        operators = _candidates(
-            vhost, matching_policies(vhost.operator_policies.values(), info), operator=True
-        )
+        candidates = _candidates(vhost.policies.values(), info)
+        operators = _candidates(vhost.operator_policies.values(), info)
         settings = tuple(
-            rows.Setting(
-                setting.name,
-                to_json(setting.value),
-                setting.origin.value,
-                tuple((origin.value, to_json(value)) for origin, value in setting.sources),
+            replace(
+                setting,
+                value=to_json(setting.value),
+                sources=tuple((origin, to_json(value)) for origin, value in setting.sources),
             )
             for setting in setting_origins(vhost, info)
         )
@@ -260,11 +260,7 @@ def _exchanges(vhost: VHost, name: str | None) -> list[Exchange]:
 
 
 def _destination(query: api.BindingsQuery[Any]) -> Destination | None:
-    return (
-        None
-        if query.kind is None
-        else (ResourceKind(query.kind), validate(query.destination, str, "destination"))
-    )
+    return None if query.kind is None else (query.kind, validate(query.destination, str, "destination"))
 
 
 def _stored_bindings(vhost: VHost, source: str | None, target: Destination | None) -> Iterable[Binding]:
@@ -283,25 +279,23 @@ def _default_bindings(vhost: VHost, source: str | None, target: Destination | No
             yield binding
 
 
-def _binding(binding: Binding) -> rows.Binding:
-    return rows.Binding(**fields_to_json(binding))
+def _in_json_form(entity: _Entity) -> _Entity:
+    """Return ``entity`` with its AMQP table in the form that the control API can send."""
+    return type(entity)(**fields_to_json(entity))
 
 
-def _candidates(
-    vhost: VHost, matches: Iterable[Candidate], *, operator: bool
-) -> tuple[rows.PolicyCandidate, ...]:
+def _candidates(policies: Iterable[Policy], queue: QueueInfo) -> tuple[Candidate, ...]:
     return tuple(
-        rows.PolicyCandidate(_policy(vhost, match.policy, operator=operator), match.in_force, match.why)
-        for match in matches
+        replace(match, policy=_in_json_form(match.policy)) for match in matching_policies(policies, queue)
     )
 
 
-def _policy(vhost: VHost, policy: Policy, **fields: Any) -> rows.Policy:
-    return rows.Policy(vhost.name, **fields_to_json(policy), **fields)
+def _policy(vhost: VHost, policy: Policy, **fields: Any) -> rows.PolicyRow:
+    return rows.PolicyRow(**fields_to_json(policy), vhost=vhost.name, **fields)
 
 
-def _steps(steps: Iterable[RoutingStep]) -> tuple[rows.RoutingStep, ...]:
-    return tuple(rows.RoutingStep(**fields_to_json(step)) for step in steps)
+def _steps(steps: Iterable[RoutingStep]) -> tuple[RoutingStep, ...]:
+    return tuple(map(_in_json_form, steps))
 
 
 def _reached_queue_rows(result: Trace) -> tuple[rows.ReachedQueue, ...]:

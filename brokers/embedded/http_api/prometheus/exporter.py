@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Set
 from typing import ClassVar, Final, TypeVar
 
-from brokers.embedded.engine.control.definition_rows import Exchange
+from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue
 from brokers.embedded.http_api.node_names import NodeNames
 from brokers.embedded.http_api.prometheus.exposition import (
@@ -157,7 +157,7 @@ class Exporter(ABC):
     def _channels(self) -> Labeled[Channel]: ...
 
     @abstractmethod
-    def _exchanges(self) -> Labeled[Exchange]: ...
+    def _exchanges(self) -> Labeled[ExchangeRow]: ...
 
 
 def _select(

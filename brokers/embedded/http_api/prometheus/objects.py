@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from brokers.embedded.engine.control.definition_rows import Exchange
+from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.rows import Channel, Connection
 from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric
 
 ConnectionMetric = ExportedMetric[Connection]
 ChannelMetric = ExportedMetric[Channel]
-ExchangeMetric = ExportedMetric[Exchange]
+ExchangeMetric = ExportedMetric[ExchangeRow]
 
 CONNECTION_FAMILIES: Final[Mapping[str, tuple[ConnectionMetric, ...]]] = {
     "connection_coarse_metrics": (

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.definition_rows import Exchange
+from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.link_rows import LinkRow
 from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
 from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue, parse_row
@@ -63,8 +63,8 @@ _VHOST_STATUS: Final = ExportedMetric[Node](
     "vhost_status", "1 if the virtual host is running", lambda node: node.running
 )
 _TOPOLOGY_FAMILIES: Final = {
-    "exchange_names": ExportedMetric[Exchange]("exchange_name", "1 for each exchange", lambda row: 1),
-    "exchange_bindings": ExportedMetric[Exchange](
+    "exchange_names": ExportedMetric[ExchangeRow]("exchange_name", "1 for each exchange", lambda row: 1),
+    "exchange_bindings": ExportedMetric[ExchangeRow](
         "exchange_bindings", "Bindings of the exchange", lambda row: row.bindings_from
     ),
 }
@@ -180,9 +180,9 @@ class NodeExporter(Exporter):
         channels = self._read_clients(api.ListChannels)
         return [(row, {"channel": f"{row.connection}.{row.number}"}) for row in channels]
 
-    def _exchanges(self) -> Labeled[Exchange]:
+    def _exchanges(self) -> Labeled[ExchangeRow]:
         return [
-            (Exchange(*row[:2], **exchange_statistics(row[2:])), {"vhost": row[0], "exchange": row[1]})
+            (ExchangeRow(*row[:2], **exchange_statistics(row[2:])), {"vhost": row[0], "exchange": row[1]})
             for row in self._gateway.call(api.ExchangeTrafficHere())
             if not self._vhosts or row[0] in self._vhosts
         ]

@@ -13,8 +13,8 @@ from urllib.parse import quote
 from pydantic import BaseModel
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.definition_rows import Binding
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.http_api.amqp_calls import change_topology
 from brokers.embedded.http_api.errors import not_found
 from brokers.embedded.http_api.field_tables import JsonObject, format_text, format_value, table_to_control
@@ -51,13 +51,15 @@ def list_bindings_from_exchange(request: Request, vhost: str, name: str) -> Resp
 @routes.add("GET", "exchanges/{vhost}/{name}/bindings/destination")
 def list_bindings_to_exchange(request: Request, vhost: str, name: str) -> Response:
     """List the bindings whose destination is the exchange."""
-    return _list(request, api.ListBindings(vhost, kind="exchange", destination=exchange_name(name)))
+    return _list(
+        request, api.ListBindings(vhost, kind=ResourceKind.EXCHANGE, destination=exchange_name(name))
+    )
 
 
 @routes.add("GET", "queues/{vhost}/{name}/bindings")
 def list_bindings_to_queue(request: Request, vhost: str, name: str) -> Response:
     """List the bindings of a queue."""
-    return _list(request, api.ListBindings(vhost, kind="queue", destination=name))
+    return _list(request, api.ListBindings(vhost, kind=ResourceKind.QUEUE, destination=name))
 
 
 @routes.add("GET", _BETWEEN)
@@ -72,7 +74,7 @@ def create_binding(request: Request, **path: str) -> Response:
     endpoints, body = _endpoints(**path), request.parse(_Binding)
     routing_key, arguments = body.routing_key or "", body.arguments or {}
     binding = replace(endpoints, routing_key=routing_key, arguments=table_to_control(arguments))
-    change_topology(request, api.Bind.from_row(binding))
+    change_topology(request, api.Bind(binding))
     # Relative to the request's path, as in RabbitMQ. The key is therefore percent-encoded twice.
     segments = (path["destination"], properties_key(routing_key, arguments))
     location = "/".join(quote(segment, safe="") for segment in segments)
@@ -88,7 +90,7 @@ def get_binding(request: Request, key: str, **path: str) -> Response:
 @routes.add("DELETE", _BETWEEN + "/{key}")
 def delete_binding(request: Request, key: str, **path: str) -> Response:
     """Delete the binding whose `properties_key` is `key`."""
-    change_topology(request, api.Unbind.from_row(_find(request, _endpoints(**path), key)))
+    change_topology(request, api.Unbind(_find(request, _endpoints(**path), key)))
     return NO_CONTENT
 
 
@@ -97,8 +99,8 @@ def _endpoints(vhost: str, source: str, kind: str, destination: str) -> Binding:
     if kind not in ("q", "e"):
         raise not_found()
     if kind == "q":
-        return Binding(vhost, exchange_name(source), "queue", destination)
-    return Binding(vhost, exchange_name(source), "exchange", exchange_name(destination))
+        return Binding(vhost, exchange_name(source), ResourceKind.QUEUE, destination)
+    return Binding(vhost, exchange_name(source), ResourceKind.EXCHANGE, exchange_name(destination))
 
 
 def _list(request: Request, command: api.ListBindings) -> Response:

@@ -9,10 +9,10 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.definition_rows import Exchange
+from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
-from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, Exchange
 from brokers.embedded.http_api.amqp_calls import change_topology, resource_exists, transfer_messages
 from brokers.embedded.http_api.errors import bad_request, missing_resource, not_found
 from brokers.embedded.http_api.field_tables import JsonObject, table_from_control, table_to_control
@@ -88,10 +88,8 @@ def declare_exchange(request: Request, vhost: str, name: str) -> Response:
     body, name = request.parse(_Declaration), exchange_name(name)
     is_new = not _exists(request, vhost, name)
     arguments = table_to_control(body.arguments or {})
-    command = api.DeclareExchange(
-        name, body.type, body.durable, body.auto_delete, body.internal, arguments, vhost=vhost
-    )
-    change_topology(request, command)
+    exchange = Exchange(vhost, name, body.type, body.durable, body.auto_delete, body.internal, arguments)
+    change_topology(request, api.DeclareExchange(exchange))
     return created_or_updated(is_new)
 
 
@@ -136,7 +134,7 @@ def _properties_to_control(properties: dict[str, Any]) -> dict[str, object]:
     return known
 
 
-def _document(row: Exchange) -> Document:
+def _document(row: ExchangeRow) -> Document:
     document = {
         name: getattr(row, name) for name in ("name", "vhost", "type", "durable", "auto_delete", "internal")
     }

@@ -9,6 +9,7 @@ from pydantic import BaseModel
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 from brokers.embedded.http_api.errors import bad_request, not_found
 from brokers.embedded.http_api.listing import item_response, list_response
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response, created_or_updated
@@ -49,7 +50,7 @@ def get_permissions(request: Request, vhost: str, user: str) -> Response:
 def put_permissions(request: Request, vhost: str, user: str) -> Response:
     """Set a user's `configure`, `write` and `read` patterns in a virtual host."""
     body = request.parse(PermissionsBody)
-    return _put(request, api.SetPermissions(user, vhost, body.configure, body.write, body.read))
+    return _put(request, api.SetPermissions(Permission(body.configure, body.write, body.read), user, vhost))
 
 
 @routes.add("DELETE", "permissions/{vhost}/{user}", "administrator")
@@ -80,7 +81,9 @@ def get_topic_permissions(request: Request, vhost: str, user: str, exchange: str
 def put_topic_permissions(request: Request, vhost: str, user: str) -> Response:
     """Set a user's `write` and `read` routing key patterns for an `exchange`."""
     body = request.parse(TopicPermissionsBody)
-    return _put(request, api.SetTopicPermissions(user, vhost, body.exchange, body.write, body.read))
+    return _put(
+        request, api.SetTopicPermissions(TopicPermission(body.write, body.read), user, vhost, body.exchange)
+    )
 
 
 @routes.add("DELETE", "topic-permissions/{vhost}/{user}", "administrator")

@@ -9,6 +9,7 @@ from pydantic import BaseModel, Field
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY
 from brokers.embedded.engine.control.protocol import BAD_PARAMS, ControlError
+from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.http_api.errors import ApiError, bad_request, not_found
 from brokers.embedded.http_api.listing import item_response, list_response
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response, created_or_updated
@@ -99,10 +100,8 @@ def _operator_policies(request: Request, vhost: str | None, name: str | None = N
 
 def _set_policy(request: Request, command: type[api.SetPolicy], vhost: str, name: str) -> Response:
     body = request.parse(PolicyBody)
-    return put_validated(
-        request,
-        command(name, body.pattern, body.definition, body.apply_to or "all", body.priority or 0, vhost=vhost),
-    )
+    policy = Policy(name, body.pattern, body.apply_to or "all", body.priority or 0, body.definition)
+    return put_validated(request, command(policy, vhost))
 
 
 def put_validated(request: Request, command: api.Command[api.Created]) -> Response:

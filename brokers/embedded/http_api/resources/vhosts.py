@@ -11,6 +11,7 @@ from pydantic import AliasChoices, BaseModel, Field
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import VHost
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
+from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.http_api.errors import ApiError, bad_request, missing_resource, not_found
 from brokers.embedded.http_api.listing import item_response, list_response
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response, created_or_updated
@@ -172,9 +173,7 @@ def grant_all_permissions(request: Request, vhost: str) -> None:
     """Give the requesting user access to a virtual host that the user has created, as RabbitMQ does."""
     if not request.user.backend.endswith("internal"):
         return
-    request.change(
-        api.SetPermissions(user=request.user.name, vhost=vhost, configure=".*", write=".*", read=".*")
-    )
+    request.change(api.SetPermissions(Permission(".*", ".*", ".*"), request.user.name, vhost))
 
 
 def _node_states(request: Request) -> dict[str, str]:

@@ -21,8 +21,8 @@ from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from brokers.adapters import EMBEDDED
+from brokers.adapters.control.logs import ArchiveConfig, ArchiveState
 from brokers.adapters.errors import ClusterError
-from brokers.adapters.interfaces.logs import ArchiveConfig, ArchiveState
 from brokers.backup_storage.archive.manifest import create_archive
 from brokers.backup_storage.archive.manifest_writer import load_segment, verify_archive_identity
 from brokers.backup_storage.archive.recovery import ArchiveReader

@@ -11,8 +11,8 @@ from pydantic import Field, field_validator
 from pydantic_core import PydanticCustomError
 
 from brokers import models
+from brokers.adapters.control.logs import ArchiveConfig
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.logs import ArchiveConfig
 from brokers.backup_storage.store import Store
 from brokers.features.backups.archive import runner
 from brokers.features.backups.deletion import expired

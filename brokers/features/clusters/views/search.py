@@ -22,7 +22,7 @@ from django.utils.translation import gettext as _
 
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Message, OutcomeFilter
-from brokers.adapters.interfaces.topology import Exchange
+from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.adapters.listing import Query, search_matcher
 from brokers.adapters.stream_gaps import describe_gaps
 from brokers.adapters.types import QueueKey
@@ -199,7 +199,7 @@ class SearchView(ClusterView):
             if _matches(terms, (node.name, node.amqp))
         ][:MAX_HITS_PER_GROUP]
 
-    def _matching_exchanges(self, state: State, terms: list[str]) -> Sequence[Exchange]:
+    def _matching_exchanges(self, state: State, terms: list[str]) -> Sequence[ExchangeRow]:
         if state.connection_error is not None or not self.cluster.scope.is_whole_cluster:
             return []
         query = Query(search=" ".join(terms), count=MAX_HITS_PER_GROUP)
@@ -210,7 +210,7 @@ class SearchView(ClusterView):
             logger.debug("Cannot search exchanges: %r", error)
             return []
 
-    def _exchange(self, exchange: Exchange) -> SearchResult:
+    def _exchange(self, exchange: ExchangeRow) -> SearchResult:
         if exchange.name:
             url = reverse("exchange", args=(self.cluster.slug, exchange.vhost, exchange.name))
         else:

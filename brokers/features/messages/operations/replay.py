@@ -22,6 +22,7 @@ from brokers.adapters.errors import (
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
+from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.stream_gaps import describe_gaps
 from brokers.adapters.types import Queue
 from brokers.framework.operations.base import (
@@ -137,7 +138,7 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
         if limits != HistoryLimits(params.bytes, params.seconds):
             yield _("The stream %s does not exist with the requested limits.") % stream
             return
-        present = cluster.topology().bindings(queue[0], destination=("queue", stream)).rows
+        present = cluster.topology().bindings(queue[0], destination=(ResourceKind.QUEUE, stream)).rows
         for binding in histories.sources(queue).included:
             if replace(binding, destination=stream) not in present:
                 yield _("The stream %(stream)s is not bound to %(exchange)s with the key %(key)s.") % {

@@ -26,7 +26,7 @@ from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
 from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRoute
-from brokers.adapters.interfaces.topology import Binding, Exchange, Policy
+from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
@@ -353,7 +353,7 @@ class QueueConversion:
     def find(self, name: str) -> Queue | None:
         return self._cluster.find_queue(self._vhost, name)
 
-    def prepare(self, policies: Iterable[Policy]) -> None:
+    def prepare(self, policies: Iterable[PolicyRow]) -> None:
         """Declare the temporary queue and exchange. Raises ``RequestRejected`` for unsupported arguments."""
         if self.find(self.temporary_name) is None:
             old = self._cluster.queue(self._vhost, self.name)
@@ -367,13 +367,13 @@ class QueueConversion:
                     f"^{re.escape(self.temporary_name)}$",
                     {"max-length": UNLIMITED_LENGTH, **known},
                 )
-                policy = Policy(
-                    self._vhost,
+                policy = PolicyRow(
                     self.temporary_name,
                     pattern,
                     "queues",
                     MAX_POLICY_PRIORITY,
                     definition,
+                    vhost=self._vhost,
                     operator=operator,
                 )
                 self._cluster.administration().set_policy(policy)
@@ -501,11 +501,11 @@ class QueueConversion:
             self._topology.unbind(binding)
 
     def _transfer_binding(self, queue: str) -> Binding:
-        return Binding(self._vhost, self.temporary_name, "queue", queue)
+        return Binding(self._vhost, self.temporary_name, ResourceKind.QUEUE, queue)
 
     def _bindings(self, queue: str) -> list[Binding]:
         """Return the bindings of ``queue``, excluding the temporary one."""
-        bindings = self._topology.bindings(self._vhost, destination=("queue", queue)).rows
+        bindings = self._topology.bindings(self._vhost, destination=(ResourceKind.QUEUE, queue)).rows
         return [binding for binding in bindings if binding.source != self.temporary_name]
 
 
@@ -774,7 +774,7 @@ def _disconnect_clients(cluster: Cluster, vhost: str) -> Iterator[None]:
 
 
 def _conversion_refusal(
-    row: models.Cluster, key: QueueKey, known: Mapping[QueueKey, Queue], policies: Iterable[Policy]
+    row: models.Cluster, key: QueueKey, known: Mapping[QueueKey, Queue], policies: Iterable[PolicyRow]
 ) -> str:
     """Return the reason why a queue cannot be converted, or ``""``."""
     vhost, name = key
@@ -794,7 +794,7 @@ def _conversion_refusal(
 
 
 def _policy_warnings(
-    matcher: PolicyMatcher, moving: Iterable[Queue], policies: Sequence[Policy]
+    matcher: PolicyMatcher, moving: Iterable[Queue], policies: Sequence[PolicyRow]
 ) -> Iterator[str]:
     """Yield warnings about the policy settings that the queues lose or gain."""
     lost: dict[str, list[str]] = {}
@@ -824,7 +824,7 @@ def _policy_warnings(
 
 
 def _behavior_warnings(
-    cluster: Cluster, moving: Sequence[Queue], known: Iterable[Queue], policies: Sequence[Policy]
+    cluster: Cluster, moving: Sequence[Queue], known: Iterable[Queue], policies: Sequence[PolicyRow]
 ) -> Iterator[str]:
     """Yield warnings about the changes that affect clients. Raises ``ClusterError``."""
     topology = cluster.topology()

@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Consumer, Publishers
-from brokers.adapters.interfaces.topology import Binding, EffectiveSettings
+from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, ResourceKind
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.types import Queue, QueueKey, list_restrictions
 from brokers.features.topology.views.pages import unbind_query
@@ -413,7 +413,7 @@ class SetupPage(BaseQueuePage, PollingPage):
         queue = self.state.queues.get(self.key)
         query = Query() if queue and queue.mqtt_role else ALL  # The MQTT pages list all subscriptions.
         return _BindingsAndSettings(
-            topology.bindings(self.key[0], destination=("queue", self.key[1]), query=query),
+            topology.bindings(self.key[0], destination=(ResourceKind.QUEUE, self.key[1]), query=query),
             effective_settings,
         )
 

@@ -9,9 +9,9 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.standby import SiteStatus
 from brokers.features.standby.operations.base import SiteOperation, require_other_site
 from brokers.features.standby.status import (
     describe_excluded_queues,

@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final
 
 from brokers import models
+from brokers.adapters.control.standby import LOCAL_VHOSTS, SiteStatus
 from brokers.adapters.definition_items import (
     Definitions,
     compare,
@@ -18,7 +19,6 @@ from brokers.adapters.definition_items import (
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
-from brokers.adapters.interfaces.standby import LOCAL_VHOSTS, SiteStatus
 from brokers.adapters.types import Queue
 from brokers.backup_storage.selection import BackupScope
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut

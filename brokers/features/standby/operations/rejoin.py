@@ -11,9 +11,9 @@ from django.utils import timezone
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.control.standby import SiteStatus, StrandedQueue
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import DELAYED, SourceKey
-from brokers.adapters.interfaces.standby import SiteStatus, StrandedQueue
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import read_manifest
 from brokers.backup_storage.store import Store

@@ -17,8 +17,9 @@ from brokers.adapters.interfaces.messages import DelayedSummary
 from brokers.adapters.interfaces.topology import (
     DELAYED_EXCHANGE_TYPE,
     Binding,
-    Exchange,
-    Policy,
+    ExchangeRow,
+    PolicyRow,
+    ResourceKind,
     RoutingResult,
 )
 from brokers.adapters.listing import Listing, Query
@@ -174,10 +175,10 @@ class ExchangesPage(ListingPage):
     template = "topology/exchanges.html"
     section = "topology"
     poll_interval_s = REFRESH_INTERVAL_S
-    csv_columns = Exchange
+    csv_columns = ExchangeRow
     partials = ("topology/_exchange_rows.html",)
     filters = ("vhost", "state")
-    table = Table[Exchange](
+    table = Table[ExchangeRow](
         (
             sortable_column("name", gettext_lazy("Exchange")),
             sortable_column("type", gettext_lazy("Type")),
@@ -193,12 +194,12 @@ class ExchangesPage(ListingPage):
         sort="name",
     )
 
-    def fetch_listing(self, query: Query) -> Listing[Exchange]:
+    def fetch_listing(self, query: Query) -> Listing[ExchangeRow]:
         return self.cluster.adapter().topology().exchanges_with_statistics(query)
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("exchanges", self.query), lambda: self.fetch_listing(self.query))
-        listing: Listing[Exchange] | None = result["query_result"]
+        listing: Listing[ExchangeRow] | None = result["query_result"]
         return {
             **result,
             **self.listing_context(listing),
@@ -246,7 +247,7 @@ class ExchangePage(GraphPage):
             "error_message": result["error_message"],
         }
 
-    def _fetch_exchange(self) -> tuple[Exchange, Listing[Any], Listing[Any], DelayedSummary | None] | None:
+    def _fetch_exchange(self) -> tuple[ExchangeRow, Listing[Any], Listing[Any], DelayedSummary | None] | None:
         topology, name, query = (
             self.cluster.adapter().topology(),
             self.names["name"],
@@ -257,7 +258,7 @@ class ExchangePage(GraphPage):
         except NotFound:
             return None
         outgoing = topology.bindings(self.vhost, source=name, query=query)
-        incoming = topology.bindings(self.vhost, destination=("exchange", name), query=query)
+        incoming = topology.bindings(self.vhost, destination=(ResourceKind.EXCHANGE, name), query=query)
         is_delayed = exchange.type == DELAYED_EXCHANGE_TYPE
         delayed_summary = (
             self.cluster.adapter().messages().delayed_summary((self.vhost, name)) if is_delayed else None
@@ -272,10 +273,10 @@ class PoliciesPage(PollingPage):
     template = "topology/policies.html"
     section = "topology"
     poll_interval_s = REFRESH_INTERVAL_S
-    csv_columns = Policy
+    csv_columns = PolicyRow
     partials = ("topology/_policies.html",)
 
-    def records(self, state: State) -> list[Policy]:
+    def records(self, state: State) -> list[PolicyRow]:
         policies = self.cluster.adapter().topology().policies()
         return sorted(policies, key=lambda p: (p.operator, p.vhost, -p.priority, p.name))
 

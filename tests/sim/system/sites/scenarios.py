@@ -14,8 +14,10 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
+from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.replicated_definitions import describe_change
 from brokers.embedded.engine.core.metadata.site import Site
+from brokers.embedded.engine.core.metadata.topology import Binding, Permission, ResourceKind
 from brokers.embedded.engine.core.queue.following import MAX_HOPS, LogHead
 from brokers.embedded.engine.management.log_source import LogSource
 from brokers.embedded.engine.node.queues.forwarder import Forwarder
@@ -294,7 +296,9 @@ async def failed_definition(pair: Pair) -> None:
         return rejected | await commit_each(definitions, [c for c in pending if c["op"] != "set_policy"])
 
     with patch.object(StandbyDefinitions, "_commit_each", reject_policies):
-        await pair.primary.send(api.SetPolicy("limit", "^priority$", {"max-length": 10**6}))
+        await pair.primary.send(
+            api.SetPolicy(Policy("limit", "^priority$", definition={"max-length": 10**6}))
+        )
         await pair.await_sync()
         await asyncio.sleep(1)
         for site in pair.sites:
@@ -454,7 +458,9 @@ async def redeclared_lost_queue(pair: Pair) -> None:
         nonlocal is_declared
         if not site.is_primary_rolled_back or is_declared:
             return await poll(follower, site)
-        await pair.primary.send(api.SetPolicy("p", "^none$", {"max-length": follower._round % 10**6}))
+        await pair.primary.send(
+            api.SetPolicy(Policy("p", "^none$", definition={"max-length": follower._round % 10**6}))
+        )
         answer = await poll(follower, site)
         if is_declared := len(follower._cuts._candidates) == MAX_HOPS:
             await pair.primary.send(api.DeclareQueue("new"))
@@ -780,7 +786,7 @@ async def skewed_clocks(pair: Pair) -> None:
     for site in pair.sites:
         await site.send(api.SetGlobalParameter(CLUSTER_NAME, site.site))
     await pair.primary.send(api.SetUser("revoked", password_hash=""))
-    await pair.primary.send(api.SetPermissions("revoked", "/", ".*", ".*", ".*"))
+    await pair.primary.send(api.SetPermissions(Permission(".*", ".*", ".*"), "revoked", "/"))
     await pair.primary.send(api.DeclareQueue("aging", arguments={"x-message-ttl": 600_000}))
     session = await pair.workload.connect(pair.primary)
     aging = pair.workload.publish(session, "aging")
@@ -818,7 +824,11 @@ async def mixed(pair: Pair) -> None:
                 await pair.wait(1, 6)
                 pair.heal()
             else:
-                await pair.primary.send(api.SetPolicy(f"p{number}", "^priority$", {"max-length": 10**6}))
+                await pair.primary.send(
+                    api.SetPolicy(Policy(f"p{number}", "^priority$", definition={"max-length": 10**6}))
+                )
                 await pair.primary.send(api.DeclareQueue(f"q{number}"))
-                await pair.primary.send(api.Bind("amq.topic", f"q{number}", routing_key="#"))
+                await pair.primary.send(
+                    api.Bind(Binding("/", "amq.topic", ResourceKind.QUEUE, f"q{number}", "#"))
+                )
             await pair.wait(0, 2)

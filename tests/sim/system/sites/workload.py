@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, ResourceKind
 from tests.sim.system.clients import Arguments, Client, ConnectionClosed
 from tests.sim.system.sites.ledger import ID_BYTES, MOVED_QUEUE, Delivery, Ledger, Message, message_id
 from tests.sim.system.sites.site import SiteWorld
@@ -81,8 +82,10 @@ class Workload:
         for queue in QUEUES:
             await self.declare_queue(site, queue)
         arguments = {"x-delayed-type": "fanout"}
-        await site.send(api.DeclareExchange(DELAYED_EXCHANGE, "x-delayed-message", arguments=arguments))
-        await site.send(api.Bind(DELAYED_EXCHANGE, MOVED_QUEUE))
+        await site.send(
+            api.DeclareExchange(Exchange("/", DELAYED_EXCHANGE, "x-delayed-message", arguments=arguments))
+        )
+        await site.send(api.Bind(Binding("/", DELAYED_EXCHANGE, ResourceKind.QUEUE, MOVED_QUEUE)))
         await site.send(api.PauseQueue(name="paused"))
 
     async def declare_queue(self, site: SiteWorld, queue: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.topology import Binding
+from brokers.adapters.interfaces.topology import Binding, ResourceKind
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, binding, exchange, policy, queue, vhost
@@ -113,10 +113,10 @@ def test_unbind_uses_rabbitmq_properties_key() -> None:
         }
     )
     topology = RabbitMQTopology(canned.management)
-    topology.unbind(Binding("/", "in", "queue", "a/b", "k", {"n": 1}))
+    topology.unbind(Binding("/", "in", ResourceKind.QUEUE, "a/b", "k", {"n": 1}))
     assert canned.changes() == [("DELETE", f"{bindings_path}/k~x1", None)]
     with pytest.raises(RequestRejected, match="remove one of them"):
-        topology.bind(Binding("/", "in", "queue", "a/b", "~", {"n": 1}))
+        topology.bind(Binding("/", "in", ResourceKind.QUEUE, "a/b", "~", {"n": 1}))
 
 
 @pytest.mark.parametrize("name", [".", ".."])
@@ -126,7 +126,7 @@ def test_dot_names_are_not_treated_as_path_segments(name: str) -> None:
     topology = RabbitMQTopology(canned.management)
     with pytest.raises(RequestRejected, match="name is one or two dots"):
         topology.delete_exchange(name, "in")
-    topology.unbind(Binding("/", "in", "queue", "orders", name))
+    topology.unbind(Binding("/", "in", ResourceKind.QUEUE, "orders", name))
     assert canned.changes() == [("DELETE", f"{bindings_path}/{'%252E' * len(name)}", None)]
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, TypedDict
+from typing import Annotated, Any, Final, Self, TypedDict
 
 from msgspec import Meta
 
 from brokers.embedded.engine.control.api.base import (
     Command,
     Created,
+    EntityCommand,
     Event,
     Integer,
     Result,
@@ -17,11 +18,25 @@ from brokers.embedded.engine.control.api.base import (
     VhostCommand,
     declare,
 )
-from brokers.embedded.engine.control.definition_rows import Permission, Policy, TopicPermission, User, VHost
+from brokers.embedded.engine.control.definition_rows import (
+    PermissionRow,
+    PolicyRow,
+    TopicPermissionRow,
+    User,
+    VHost,
+)
+from brokers.embedded.engine.control.protocol import Params, bad_params, validate
+from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 
 MAX_NAME_CHARACTERS: Final = 1024
 """The limit for names of users and policies. It leaves room for the distinguished name of a certificate."""
 _Name = Annotated[str, Meta(max_length=MAX_NAME_CHARACTERS)]
+
+
+class _PolicyBounds(TypedDict, total=False):
+    name: _Name
+    priority: Integer
 
 
 class Existed(TypedDict):
@@ -106,20 +121,28 @@ class PermissionsQuery(Command[Result]):
     vhost: str | None = None
 
 
+class PermissionsChange(EntityCommand[Result]):
+    @classmethod
+    def from_params(cls, params: Params) -> Self:
+        # The entity's defaults would silently revoke the access whose pattern was omitted.
+        if missing := [name for name in ("vhost", *cls.entity_type.__match_args__) if name not in params]:
+            raise bad_params(f"invalid parameters: missing required field `{missing[0]}`")
+        return super().from_params(params)
+
+
 @declare("list_permissions", "read")
-class ListPermissions(PermissionsQuery[list[Permission]]):
+class ListPermissions(PermissionsQuery[list[PermissionRow]]):
     """List permissions."""
 
 
 @declare("set_permissions", "write", event=Event("changed", "permissions", ("user",)))
-class SetPermissions(Command[Created]):
+class SetPermissions(PermissionsChange[Created]):
     """Set a user's permissions in a virtual host."""
 
+    entity_type = Permission
+    permission: Permission
     user: str
     vhost: str
-    configure: str
-    write: str
-    read: str
 
 
 @declare("delete_permissions", "write", event=Event("deleted", "permissions", ("user",)))
@@ -131,19 +154,19 @@ class DeletePermissions(Command[Existed]):
 
 
 @declare("list_topic_permissions", "read")
-class ListTopicPermissions(PermissionsQuery[list[TopicPermission]]):
+class ListTopicPermissions(PermissionsQuery[list[TopicPermissionRow]]):
     """List topic permissions."""
 
 
 @declare("set_topic_permissions", "write", event=Event("changed", "topic permissions", ("user",)))
-class SetTopicPermissions(Command[Created]):
+class SetTopicPermissions(PermissionsChange[Created]):
     """Set a user's permissions on an exchange. ``created`` refers to those on any exchange of the virtual host."""
 
+    entity_type = TopicPermission
+    permission: TopicPermission
     user: str
     vhost: str
     exchange: str
-    write: str
-    read: str
 
 
 @declare("delete_topic_permissions", "write", event=Event("deleted", "topic permissions", ("user",)))
@@ -222,7 +245,7 @@ class DeleteGlobalParameter(Command[None]):
 
 
 @declare("policies", "read")
-class ListPolicies(Command[list[Policy]]):
+class ListPolicies(Command[list[PolicyRow]]):
     """List the policies and operator policies of one virtual host, or of all."""
 
     vhost: str = ""
@@ -231,14 +254,17 @@ class ListPolicies(Command[list[Policy]]):
 
 
 @declare("set_policy", "write", event=Event("changed", "policy"))
-class SetPolicy(VhostCommand[Created]):
+class SetPolicy(EntityCommand[Created]):
     """Create or replace a policy."""
 
-    name: _Name
-    pattern: str
-    definition: Table
-    apply_to: str = "all"
-    priority: Integer = 0
+    entity_type = Policy
+    policy: Policy
+    vhost: str = "/"
+
+    @classmethod
+    def from_params(cls, params: Params) -> Self:
+        validate(params, _PolicyBounds)
+        return super().from_params(params)
 
 
 @declare("set_operator_policy", "write", event=Event("changed", "operator policy"))

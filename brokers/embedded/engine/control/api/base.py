@@ -162,6 +162,24 @@ class QueueCommand(VhostCommand[Result], kw_only=True):
     cursor: str = ""
 
 
+class EntityCommand(Command[Result]):
+    """A command with an entity of the core as its first field, whose fields are sent as top-level parameters."""
+
+    entity_type: ClassVar[Any]
+
+    @classmethod
+    def from_params(cls, params: Params) -> Self:
+        entity = validate({"vhost": "/", **params}, cls.entity_type)
+        for name in entity.__match_args__:
+            _check_unicode(name, getattr(entity, name), "strict" if name == "name" else "surrogateescape")
+        return super().from_params({**params, cls.__struct_fields__[0]: entity})
+
+    def to_params(self) -> Params:
+        params = super().to_params()
+        entity = params.pop(self.__struct_fields__[0])  # It can be a row, which has further fields.
+        return {**params, **{name: entity[name] for name in self.entity_type.__match_args__}}
+
+
 class Created(TypedDict):
     created: bool
 

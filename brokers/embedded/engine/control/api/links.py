@@ -13,7 +13,8 @@ from brokers.embedded.engine.control.api.base import (
     VhostCommand,
     declare,
 )
-from brokers.embedded.engine.control.link_rows import LinkRow, ParameterRow
+from brokers.embedded.engine.control.link_rows import LinkRow
+from brokers.embedded.engine.core.metadata.parameters import Parameter
 
 _PARAMETER_NAME: Final = ("component", "name")
 
@@ -28,7 +29,7 @@ class ParameterValueCommand(ParameterCommand[Result], kw_only=True):
 
 
 @declare("list_parameters", "read")
-class ListParameters(Command[list[ParameterRow]]):
+class ListParameters(Command[list[Parameter]]):
     """List the runtime parameters, with masked passwords."""
 
     vhost: str | None = None

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypedDict
+from typing import Annotated, Final, Self, TypedDict
 
 from msgspec import Meta
 
 from brokers.embedded.engine.control.api.base import (
     LISTING_TIMEOUT_S,
     Command,
+    EntityCommand,
     Event,
     QueueCommand,
     Result,
@@ -16,17 +17,13 @@ from brokers.embedded.engine.control.api.base import (
     VhostCommand,
     declare,
 )
-from brokers.embedded.engine.control.definition_rows import (
-    Binding,
-    DestinationKind,
-    EffectiveSettings,
-    Exchange,
-    RoutingResult,
-)
+from brokers.embedded.engine.control.definition_rows import EffectiveSettings, ExchangeRow, RoutingResult
 from brokers.embedded.engine.control.gate_rows import MessageGroups
 from brokers.embedded.engine.control.listing import Listing, Query
+from brokers.embedded.engine.control.protocol import Params
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.amqp.properties import MAX_TTL_MS
+from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, ResourceKind
 
 _ShortText = Annotated[str, Meta(max_length=500)]
 _Duration = Annotated[float, Meta(gt=0, le=MAX_TTL_MS // 1000)]
@@ -121,7 +118,7 @@ class GetMessageGroups(QueueCommand[MessageGroups]):
 
 
 @declare("exchange", "read", timeout_s=LISTING_TIMEOUT_S)
-class GetExchange(VhostCommand[Exchange]):
+class GetExchange(VhostCommand[ExchangeRow]):
     """Return an exchange. ``statistics`` adds its traffic, and allows the default exchange."""
 
     name: str
@@ -129,7 +126,7 @@ class GetExchange(VhostCommand[Exchange]):
 
 
 @declare("find_exchanges", "read", timeout_s=LISTING_TIMEOUT_S)
-class FindExchanges(Command[Listing[Exchange]]):
+class FindExchanges(Command[Listing[ExchangeRow]]):
     """Return a page of exchanges. ``statistics`` adds their traffic, and the default exchanges."""
 
     query: Query = Query()
@@ -137,7 +134,7 @@ class FindExchanges(Command[Listing[Exchange]]):
 
 
 @declare("list_exchanges", "read", timeout_s=LISTING_TIMEOUT_S)
-class ListExchanges(Command[list[Exchange]]):
+class ListExchanges(Command[list[ExchangeRow]]):
     """List all matching exchanges, including the default exchange."""
 
     vhost: str | None = None
@@ -146,15 +143,11 @@ class ListExchanges(Command[list[Exchange]]):
 
 
 @declare("declare_exchange", "write", event=Event("declared", "exchange"))
-class DeclareExchange(VhostCommand[None]):
+class DeclareExchange(EntityCommand[None]):
     """Declare an exchange."""
 
-    name: str
-    type: str = "direct"
-    durable: bool = True
-    auto_delete: bool = False
-    internal: bool = False
-    arguments: Table = {}
+    entity_type = Exchange
+    exchange: Exchange
 
 
 @declare("delete_exchange", "write", event=Event("deleted", "exchange"))
@@ -168,7 +161,7 @@ class DeleteExchange(VhostCommand[None]):
 class BindingsQuery(Command[Result]):
     vhost: str | None = None
     source: str | None = None
-    kind: DestinationKind | None = None
+    kind: ResourceKind | None = None
     destination: str | None = None
 
 
@@ -185,14 +178,15 @@ class ListBindings(BindingsQuery[list[Binding]]):
 
 
 @declare("bind", "write", event=Event("created", "binding", _BINDING_ENDS))
-class Bind(VhostCommand[None]):
+class Bind(EntityCommand[None]):
     """Bind a queue or an exchange to the exchange ``source``."""
 
-    source: str
-    destination: str
-    kind: DestinationKind = "queue"
-    routing_key: str = ""
-    arguments: Table = {}
+    entity_type = Binding
+    binding: Binding
+
+    @classmethod
+    def from_params(cls, params: Params) -> Self:
+        return super().from_params({"kind": "queue", **params})
 
 
 @declare("unbind", "write", event=Event("deleted", "binding", _BINDING_ENDS))

@@ -48,7 +48,7 @@ class Exchange:
 
     vhost: str
     name: str
-    type: str
+    type: str = "direct"
     durable: bool = True
     auto_delete: bool = False
     internal: bool = False
@@ -70,7 +70,7 @@ class Binding:
     source: str
     kind: ResourceKind
     destination: str
-    routing_key: str
+    routing_key: str = ""
     arguments: Arguments = field(default_factory=dict, hash=False)
 
     @property

@@ -1,4 +1,4 @@
-"""The embedded adapter's use of the management API's handlers."""
+"""The control commands that the embedded adapter sends for users, permissions and policies."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from brokers.adapters.errors import (
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.adapters.interfaces.administration import Administration, Permission, TopicPermission
-from brokers.adapters.interfaces.topology import Policy
+from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control import api
 
 VHOST: Final = ".."
 """A name that a URL cannot address."""
 USER: Final = "a/b%2F"
-PERMISSION: Final = Permission(USER, VHOST, "c", "w", "r")
-TOPIC_PERMISSION: Final = TopicPermission(USER, VHOST, "", "w", "r")
+PERMISSION: Final = PermissionRow("c", "w", "r", user=USER, vhost=VHOST)
+TOPIC_PERMISSION: Final = TopicPermissionRow("w", "r", user=USER, vhost=VHOST, exchange="")
 POLICY_PARAMS: Final[dict[str, Any]] = {
     "vhost": VHOST,
     "name": "p",
@@ -46,9 +46,9 @@ CHANGES: Final[dict[str, tuple[Callable[[Administration], None], dict[str, Any]]
         lambda admin: admin.clear_topic_permission(USER, VHOST, ""),
         {"user": USER, "vhost": VHOST, "exchange": ""},
     ),
-    "set_policy": (lambda admin: admin.set_policy(Policy(**POLICY_PARAMS)), POLICY_PARAMS),
+    "set_policy": (lambda admin: admin.set_policy(PolicyRow(**POLICY_PARAMS)), POLICY_PARAMS),
     "set_operator_policy": (
-        lambda admin: admin.set_policy(Policy(**POLICY_PARAMS, operator=True)),
+        lambda admin: admin.set_policy(PolicyRow(**POLICY_PARAMS, operator=True)),
         POLICY_PARAMS,
     ),
     "delete_policy": (lambda admin: admin.delete_policy(VHOST, "p"), {"vhost": VHOST, "name": "p"}),
@@ -57,7 +57,7 @@ CHANGES: Final[dict[str, tuple[Callable[[Administration], None], dict[str, Any]]
         {"vhost": VHOST, "name": "p"},
     ),
 }
-"""Each shared change, and the parameters of its control call, by control method."""
+"""Each change, and the parameters of its control call, by control method."""
 
 
 @pytest.mark.parametrize("method", CHANGES)
@@ -97,7 +97,7 @@ def test_clearing_a_missing_permission_raises_not_found() -> None:
 
 def test_reads_return_the_matching_rows_of_the_node() -> None:
     results = {
-        "list_permissions": [asdict(PERMISSION), asdict(Permission("other", VHOST))],
+        "list_permissions": [asdict(PERMISSION), asdict(PermissionRow(user="other", vhost=VHOST))],
         "list_topic_permissions": [asdict(TOPIC_PERMISSION)],
         "list_vhosts": [{"name": VHOST, "limits": {"max-queues": -1}}],
     }

@@ -1,4 +1,4 @@
-"""Helpers shared by the components of the embedded adapter for calling nodes."""
+"""Helpers for calling the embedded cluster's nodes."""
 
 from __future__ import annotations
 

@@ -1,13 +1,15 @@
-"""The adapter interface for archiving: reads the Raft logs of queues entry by entry."""
+"""Reads the Raft logs of the embedded cluster's queues for continuous backup, through the control API."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from brokers.adapters.control.calls import ControlCalls
 from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import ARCHIVER_LEASE_S as ARCHIVER_LEASE_S
 from brokers.embedded.engine.control.archive_rows import ArchiveConfig as ArchiveConfig
 from brokers.embedded.engine.control.archive_rows import ArchiverReport as ArchiverReport
@@ -15,6 +17,7 @@ from brokers.embedded.engine.control.archive_rows import ArchiveState as Archive
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES as MAX_FULL_LOG_ENTRIES
 from brokers.embedded.engine.core.queue.following import LogHead as LogHead
 from brokers.embedded.engine.core.queue.following import ReadPosition as ReadPosition
+from brokers.embedded.engine.core.queue.following import split_entries
 
 METADATA_GROUP: Final = 0
 """The Raft group of the definitions."""
@@ -68,32 +71,41 @@ class TopologySnapshot:
     """False on a standby site and on a former primary."""
 
 
-class Logs(ABC):
+class Logs(ControlCalls):
     """Reads the Raft logs of queues, so that a continuous backup can archive them.
 
     All methods raise ``ClusterError`` and its subclasses.
     """
 
-    @abstractmethod
     def poll(self, node: str, positions: Sequence[ReadPosition], max_bytes: int) -> LogPoll:
         """Read about ``max_bytes`` of the entries after ``positions``. The node retains them for some minutes."""
+        response = self._call(api.PollLogs(positions, max_bytes), node)
+        poll = response["poll"]
+        logs = {head.group: (head, data) for head, data in split_entries(poll["heads"], response["data"])}
+        return LogPoll(poll["boot"], poll["metadata_index"], logs)
 
-    @abstractmethod
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""
+        response = self._call(api.ArchiveTopology(), node)
+        queues = [LoggedQueue(*row) for row in response["queues"]]
+        site = response["epoch"], response["is_writable"]
+        return TopologySnapshot(
+            response["cluster"], response["index"], response["definitions"], response["nodes"], queues, *site
+        )
 
-    @abstractmethod
     def open_snapshot(self, node: str, group: int, index: int) -> tuple[str, bytes]:
         """Return a queue's identity and ``QueueState.dump`` at Raft ``index`` or later, and hold its messages."""
+        response = self._call(api.OpenLog(group, index), node)
+        return response["identity"], zlib.decompress(response["data"])
 
-    @abstractmethod
     def archive_state(self) -> ArchiveState:
         """Return the archive's settings, and the archivers that are running."""
+        return self._call(api.GetArchiveState(with_archivers=True))
 
-    @abstractmethod
     def configure_archive(self, config: ArchiveConfig) -> None:
         """Store the archive's settings. Raises ``RequestRejected`` unless their revision is higher."""
+        self._call(api.ConfigureArchive(config))
 
-    @abstractmethod
     def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
         """Acquire, renew or release the lease. The caller holds it if ``writer`` in the result is its token."""
+        return self._call(api.ArchiverHeartbeat(report))
