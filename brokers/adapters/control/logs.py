@@ -5,15 +5,16 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from brokers.adapters.control.calls import ControlCalls
-from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import ARCHIVER_LEASE_S as ARCHIVER_LEASE_S
 from brokers.embedded.engine.control.archive_rows import ArchiveConfig as ArchiveConfig
 from brokers.embedded.engine.control.archive_rows import ArchiverReport as ArchiverReport
 from brokers.embedded.engine.control.archive_rows import ArchiveState as ArchiveState
+from brokers.embedded.engine.control.archive_rows import LoggedQueue as LoggedQueue
+from brokers.embedded.engine.control.archive_rows import TopologySnapshot
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES as MAX_FULL_LOG_ENTRIES
 from brokers.embedded.engine.core.queue.following import LogHead as LogHead
 from brokers.embedded.engine.core.queue.following import ReadPosition as ReadPosition
@@ -35,42 +36,6 @@ class LogPoll:
     logs: Mapping[int, tuple[LogHead, bytes]]
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedQueue:
-    """A queue whose Raft log can be archived, with replicas on ``nodes``.
-
-    Unlike its name and its Raft ``group``, the ``uid`` is never issued twice. If ``delayed`` is set, the
-    log holds the messages of the delayed exchange with that name.
-    """
-
-    group: int
-    uid: str
-    vhost: str
-    name: str
-    arguments: Mapping[str, Any]
-    nodes: Sequence[str]
-    delayed: bool = False
-
-    @property
-    def key(self) -> SourceKey:
-        """The key that identifies the queue in backups."""
-        return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
-
-
-@dataclass(frozen=True, slots=True)
-class TopologySnapshot:
-    """The cluster's definitions and replicated queues as of entry ``index`` of the metadata Raft log."""
-
-    cluster: str
-    index: int
-    definitions: Definitions
-    nodes: Sequence[str]
-    queues: Sequence[LoggedQueue]
-    epoch: int = 0
-    is_writable: bool = True
-    """False on a standby site and on a former primary."""
-
-
 class Logs(ControlCalls):
     """Reads the Raft logs of queues, so that a continuous backup can archive them.
 
@@ -86,12 +51,7 @@ class Logs(ControlCalls):
 
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""
-        response = self._call(api.ArchiveTopology(), node)
-        queues = [LoggedQueue(*row) for row in response["queues"]]
-        site = response["epoch"], response["is_writable"]
-        return TopologySnapshot(
-            response["cluster"], response["index"], response["definitions"], response["nodes"], queues, *site
-        )
+        return self._call(api.ArchiveTopology(), node)
 
     def open_snapshot(self, node: str, group: int, index: int) -> tuple[str, bytes]:
         """Return a queue's identity and ``QueueState.dump`` at Raft ``index`` or later, and hold its messages."""

@@ -84,7 +84,7 @@ class EmbeddedContent(ControlCalls, Content):
         return rejected
 
     def delayed_exchanges(self) -> list[DelayedExchange]:
-        return [DelayedExchange(**row) for row in self._call(api.BackupDelayed())["delayed"]]
+        return self._call(api.BackupDelayed())
 
     def open(self, node: str, queues: Sequence[SourceKey]) -> list[OpenedQueue]:
         response = self._call(api.BackupOpen(queues), node)

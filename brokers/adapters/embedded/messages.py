@@ -47,7 +47,7 @@ class EmbeddedMessages(ControlCalls, Messages):
 
     def delayed_summary(self, exchange: QueueKey) -> DelayedSummary:
         try:
-            return DelayedSummary(**self._call(api.CountWaiting(vhost=exchange[0], name=exchange[1])))
+            return self._call(api.CountWaiting(vhost=exchange[0], name=exchange[1]))
         except TemporarilyUnavailable as error:
             # An operator must still be able to view and delete an exchange that is fenced or has no leader.
             return DelayedSummary(None, unreadable_reason=str(error))

@@ -10,11 +10,11 @@ from typing import ClassVar, Final
 from brokers.adapters.definition_items import Definitions as Definitions
 from brokers.adapters.definition_items import Item, Omission
 from brokers.adapters.stream_gaps import Gap
-from brokers.adapters.types import Queue, QueueKey
+from brokers.adapters.types import Queue
+from brokers.embedded.engine.control.archive_rows import DELAYED as DELAYED
+from brokers.embedded.engine.control.archive_rows import DelayedExchange as DelayedExchange
+from brokers.embedded.engine.control.archive_rows import SourceKey as SourceKey
 
-SourceKey = QueueKey | tuple[str, str, str]
-"""Identifies what to back up: a queue as (vhost, name), or a delayed exchange as (vhost, name, ``DELAYED``)."""
-DELAYED: Final = "delayed"
 PositionRanges = Sequence[tuple[int, int]]
 """Ascending half-open ranges [first, end) of message positions (sequence numbers within a queue)."""
 TimeIndex = Sequence[tuple[int, int]]
@@ -52,22 +52,6 @@ class Chunk:
     """The ranges of messages before position ``at`` that could not be read."""
     converted: int = 0
     """The number of messages in ``data`` that were converted from AMQP 1.0."""
-
-
-@dataclass(frozen=True, slots=True)
-class DelayedExchange:
-    """A delayed exchange, with the leader and the running ``replicas`` that store its messages."""
-
-    vhost: str
-    name: str
-    group: int
-    leader: str | None
-    replicas: Sequence[str]
-
-    @property
-    def key(self) -> SourceKey:
-        """The key that identifies this exchange's pending messages in a backup."""
-        return self.vhost, self.name, DELAYED
 
 
 @dataclass(frozen=True, slots=True)

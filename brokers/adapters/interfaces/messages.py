@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
@@ -16,6 +16,7 @@ from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTas
 from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
 from brokers.embedded.engine.control.error_headers import Failure as Failure
 from brokers.embedded.engine.control.error_headers import recorded_failure as recorded_failure
+from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
@@ -48,23 +49,6 @@ class PublishResult:
     def routed(self) -> bool:
         """True if the message reached at least one queue."""
         return bool(self.queues)
-
-
-@dataclass(frozen=True, slots=True)
-class DelayedSummary:
-    """The messages that wait in a delayed exchange. Values that the broker does not report are None."""
-
-    messages: int | None
-    bytes: int | None = None
-    end: int = 0
-    """The position of the next message to arrive."""
-    next: float | None = None
-    """The Unix time at which the first message is due."""
-    last: float | None = None
-    blocked_targets: Sequence[str] = ()
-    """The full or fenced queues for which due messages are waiting."""
-    unreadable_reason: str = ""
-    """Why the messages cannot be read or released, or an empty string if they can."""
 
 
 class Messages(ABC):

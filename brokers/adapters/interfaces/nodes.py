@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.content import SourceKey
-from brokers.adapters.types import QueueKey
+from brokers.adapters.types import Capability, QueueKey
 from brokers.embedded.engine.control.damage_rows import LostRecord as LostRecord
 from brokers.embedded.engine.control.damage_rows import QueueDamage as QueueDamage
 from brokers.embedded.engine.control.damage_rows import SalvageResult as SalvageResult
@@ -39,6 +41,8 @@ class Nodes(ABC):
     ``RequestRejected``, ``TemporarilyUnavailable`` and ``OutcomeUnknown``.
     """
 
+    unsupported_capabilities: ClassVar[Mapping[Capability, str]] = {}
+    """The reasons with which the methods fail that a cluster type does not implement."""
     drain_stops_replicas: ClassVar[bool] = False
     """True if draining a node always closes its client connections and stops its quorum queue replicas."""
 
@@ -78,9 +82,9 @@ class Nodes(ABC):
     def rebalance(self, max_moves: int = 50) -> tuple[LeaderMove, ...]:
         """Perform up to ``max_moves`` leadership transfers and return them. Repeat until none are left."""
 
-    @abstractmethod
     def set_automatic_balance(self, enabled: bool) -> None:
         """Enable or disable automatic rebalancing of queue leaders."""
+        raise RequestRejected(self.unsupported_capabilities["automatic_balance"])
 
     @abstractmethod
     def add_replica(self, queue: QueueKey, node: str) -> None:
@@ -94,52 +98,52 @@ class Nodes(ABC):
         online.
         """
 
-    @abstractmethod
     def add_node(self) -> str:
         """Add a node on the console's machine and return its name. It starts and joins shortly afterwards."""
+        raise RequestRejected(self.unsupported_capabilities["change_nodes"])
 
-    @abstractmethod
     def invite(self) -> str:
         """Return a secret invitation with which another machine can join, once and within an hour."""
+        raise RequestRejected(self.unsupported_capabilities["change_nodes"])
 
-    @abstractmethod
     def remove_node(self, node: str) -> None:
         """Permanently remove a node from the cluster.
 
         Raises ``RequestRejected`` while it hosts queue replicas, or if the metadata group would lose its
         quorum.
         """
+        raise RequestRejected(self.unsupported_capabilities["change_nodes"])
 
-    @abstractmethod
     def restart(self, node: str) -> None:
         """Transfer a node's leaderships and shut it down gracefully, so that its supervisor restarts it.
 
         Raises ``RequestRejected`` if the node is not supervised.
         """
+        raise RequestRejected(self.unsupported_capabilities["restart_node"])
 
-    @abstractmethod
     def process(self, node: str) -> Process | None:
         """Return a node's process, even if unresponsive, or None if it is not on the console's machine."""
+        return None
 
-    @abstractmethod
     def kill(self, process: Process) -> None:
         """Kill a node's process, so that its supervisor starts a new one.
 
         Raises ``RequestRejected`` if the process has exited, cannot be signaled or is not supervised.
         """
+        raise RequestRejected(self.unsupported_capabilities["restart_node"])
 
-    @abstractmethod
     def start_disk_scan(self, node: str) -> None:
         """Start the background scan of a node's log, unless it is already running."""
+        raise RequestRejected(self.unsupported_capabilities["repair_disk"])
 
-    @abstractmethod
     def queue_damage(self, queue: SourceKey) -> QueueDamage | None:
         """Return the data loss of a queue's least damaged replica, or None unless data loss has fenced it."""
+        return None
 
-    @abstractmethod
     def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> SalvageResult:
         """Rebuild a fenced queue from its intact messages, which can take minutes.
 
         Raises ``RequestRejected`` if a replica can serve the queue. Without ``force`` or ``dry_run``, it is also
         raised if a replica is unreachable.
         """
+        raise RequestRejected(self.unsupported_capabilities["repair_disk"])

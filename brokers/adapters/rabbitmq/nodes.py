@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, NoReturn
+from typing import Any, ClassVar, Final
 
 from brokers.adapters.errors import (
     ClusterError,
@@ -15,7 +15,6 @@ from brokers.adapters.errors import (
     TemporarilyUnavailable,
 )
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
@@ -24,7 +23,6 @@ from brokers.adapters.interfaces.nodes import (
     NodeLog,
     Nodes,
     NodeUsage,
-    Process,
 )
 from brokers.adapters.rabbitmq.commands import Commands
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
@@ -49,6 +47,7 @@ TRANSIENT_RAFT_ERRORS: Final = ("cluster_change_not_permitted", "no_more_servers
 class RabbitMQNodes(Nodes):
     """Manages RabbitMQ nodes and replicas. ``commands`` runs RabbitMQ's CLI tools, or is None if not configured."""
 
+    unsupported_capabilities = UNSUPPORTED_REASONS
     drain_stops_replicas: ClassVar[bool] = True
 
     def __init__(self, management: Management, cluster: Cluster, commands: Commands | None = None) -> None:
@@ -168,36 +167,6 @@ class RabbitMQNodes(Nodes):
             return False
         row = self._management.get("nodes", node, columns="being_drained")
         return "being_drained" not in row and self._commands.is_drained(node)
-
-    def set_automatic_balance(self, enabled: bool) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["automatic_balance"])
-
-    def add_node(self) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["change_nodes"])
-
-    def invite(self) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["change_nodes"])
-
-    def remove_node(self, node: str) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["change_nodes"])
-
-    def restart(self, node: str) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["restart_node"])
-
-    def process(self, node: str) -> None:
-        return None  # The console does not manage RabbitMQ's processes, even on the same machine.
-
-    def kill(self, process: Process) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["restart_node"])
-
-    def start_disk_scan(self, node: str) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["repair_disk"])
-
-    def queue_damage(self, queue: SourceKey) -> None:
-        return None
-
-    def salvage_queue(self, queue: SourceKey, *, dry_run: bool, force: bool) -> NoReturn:
-        raise RequestRejected(UNSUPPORTED_REASONS["repair_disk"])
 
 
 def _replicas_path(queue: QueueKey) -> tuple[str, ...]:

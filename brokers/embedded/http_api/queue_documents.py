@@ -6,13 +6,13 @@ from typing import Any
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NO_QUORUM, TIMEOUT, ControlError
-from brokers.embedded.engine.control.rows import EXPORTED_BOUNDS, Row
+from brokers.embedded.engine.control.rows import EXPORTED_BOUNDS, Row, application_queues
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.http_api.cluster_cache import QueueSample
 from brokers.embedded.http_api.field_tables import table_from_control
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.rabbitmq_terms import storage_fields
-from brokers.embedded.http_api.statistics import QueueStatistics, application_queues
+from brokers.embedded.http_api.statistics import QueueStatistics
 
 
 def fetch_queue(cluster: Gateway, vhost: str, name: str) -> Row:

@@ -9,8 +9,7 @@ from typing import Any, Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Traffic
-from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.control.rows import Row, application_queues
 from brokers.embedded.http_api.cluster_cache import SAMPLE_INTERVAL_S, LengthHistory, QueueKey, QueueSample
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.messages import Request
@@ -54,11 +53,6 @@ def with_rates(counters: Counters) -> dict[str, Any]:
         document[name] = total
         document[f"{name}_details"] = {"rate": round(float(rate), 1)}
     return document
-
-
-def application_queues(snapshot: Row) -> list[Row]:
-    """Return the snapshot's queues, except those of the console."""
-    return [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]
 
 
 class QueueStatistics:

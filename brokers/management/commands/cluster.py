@@ -14,8 +14,7 @@ from brokers.embedded.engine.config import ClusterConfig, ConfigError, normalize
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.control.rows import Node, parse_row
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.control.rows import Node, application_queues, parse_row
 from brokers.embedded.engine.credentials import Credential
 from brokers.embedded.supervisor import http_api
 from brokers.embedded.supervisor.attach import attach, is_attached
@@ -282,7 +281,7 @@ def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
     def select(rows: list[dict[str, Any]], *names: str) -> list[dict[str, Any]]:
         return [{name: row[name] for name in names} for row in rows]
 
-    user_queues = [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]
+    user_queues = application_queues(snapshot)
     queues = select(user_queues, "vhost", "name", "leader", "replicas", "messages")
     for queue in queues:
         queue["replicas"] = select(queue["replicas"], "node", "role", "lag")

@@ -95,9 +95,9 @@ def test_clearing_a_missing_permission_raises_not_found() -> None:
         EmbeddedAdministration(answering(delete_permissions={"existed": False})).clear_permission(USER, VHOST)
 
 
-def test_reads_return_the_matching_rows_of_the_node() -> None:
+def test_reads_return_the_rows_of_the_node() -> None:
     results = {
-        "list_permissions": [asdict(PERMISSION), asdict(PermissionRow(user="other", vhost=VHOST))],
+        "list_permissions": [asdict(PERMISSION)],
         "list_topic_permissions": [asdict(TOPIC_PERMISSION)],
         "list_vhosts": [{"name": VHOST, "limits": {"max-queues": -1}}],
     }

@@ -206,3 +206,20 @@ class TailBatch:
     def skipped(self) -> int:
         """The number of messages that were left out because of a limit. They may or may not match."""
         return self.seen - self.unmatched - len(self.messages)
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedSummary:
+    """The messages that wait in a delayed exchange. Values that the broker does not report are None."""
+
+    messages: int | None
+    bytes: int | None = None
+    end: int = 0
+    """The position of the next message to arrive."""
+    next: float | None = None
+    """The Unix time at which the first message is due."""
+    last: float | None = None
+    blocked_targets: Sequence[str] = ()
+    """The full or fenced queues for which due messages are waiting."""
+    unreadable_reason: str = ""
+    """Why the messages cannot be read or released, or an empty string if they can."""

@@ -16,6 +16,7 @@ import msgspec
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
 from brokers.embedded.engine.core.accounting import OwnerKind
 from brokers.embedded.engine.core.histograms import Measure
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 
 ConsumerActivity = Literal["idle", "working", "slow", "stuck", "waiting", "unknown"]
 
@@ -745,3 +746,8 @@ class Balance:
     def even(self) -> bool:
         """True if no transfer is needed."""
         return not self.moves
+
+
+def application_queues(snapshot: Row) -> list[Row]:
+    """Return the snapshot's queues, except those of the console."""
+    return [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.archive_rows import DelayedExchange
 from brokers.embedded.engine.control.protocol import (
     bad_params,
     no_quorum,
@@ -58,25 +59,18 @@ class BackupApi(ManagementApi):
     async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
         return await import_definitions(self._state, self._calls.call, command)
 
-    async def do_backup_delayed(self, command: api.BackupDelayed) -> api.DelayedStores:
+    async def do_backup_delayed(self, command: api.BackupDelayed) -> list[DelayedExchange]:
         live = set(self._directory.live_nodes())
-        rows: list[api.DelayedStore] = []
+        rows = []
         for vhost in self._state.application_vhosts():
             for info in vhost.delay_queues.values():
                 leader = self._queues.leader_of(info.group)
                 replicas = [
                     self._directory.node_name(replica) for replica in sorted(info.replicas) if replica in live
                 ]
-                rows.append(
-                    {
-                        "vhost": vhost.name,
-                        "name": info.name,
-                        "group": info.group,
-                        "leader": self._directory.node_name(leader) if leader in live else None,
-                        "replicas": replicas,
-                    }
-                )
-        return {"delayed": rows}
+                leader_name = self._directory.node_name(leader) if leader in live else None
+                rows.append(DelayedExchange(vhost.name, info.name, info.group, leader_name, replicas))
+        return rows
 
     # -- restore --------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.protocol import no_quorum
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
@@ -27,17 +28,17 @@ class DelayedApi(ManagementApi):
         super().__init__(cluster, messaging)
         self._delays = delays
 
-    async def do_waiting(self, command: api.CountWaiting, queue: LeaderQueue) -> api.Waiting:
+    async def do_waiting(self, command: api.CountWaiting, queue: LeaderQueue) -> DelayedSummary:
         first, last = self._releaser(queue.info).due_range()
         state = queue.replica.state
-        return {
-            "messages": state.messages,
-            "bytes": state.bytes,
-            "end": state.next_position,
-            "next": None if first is None else first / 1000,
-            "last": None if last is None else last / 1000,
-            "blocked_targets": queue.leader.limits.forwarding.blocked_names,
-        }
+        return DelayedSummary(
+            messages=state.messages,
+            bytes=state.bytes,
+            end=state.next_position,
+            next=None if first is None else first / 1000,
+            last=None if last is None else last / 1000,
+            blocked_targets=queue.leader.limits.forwarding.blocked_names,
+        )
 
     async def do_release_delayed(self, command: api.ReleaseDelayed, queue: LeaderQueue) -> api.Released:
         info, replica, leader = queue

@@ -14,6 +14,7 @@ from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.archive_rows import LoggedQueue, TopologySnapshot
 from brokers.embedded.engine.control.protocol import bad_params, conflict, not_found, timed_out, too_busy
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.messages.blocks import MessageBlock, encode_entry
@@ -71,13 +72,13 @@ class LogSource(ConfirmedReadsApi):
         super().__init__(cluster, messaging)
         self._snapshots = snapshots
 
-    async def do_archive_topology(self, command: api.ArchiveTopology) -> api.ArchivedTopology:
+    async def do_archive_topology(self, command: api.ArchiveTopology) -> TopologySnapshot:
         index = self._replication.last_applied(METADATA_GROUP)
         state = self._state
         definitions = export(state)
         arguments = {(row["vhost"], row["name"]): row["arguments"] for row in definitions["queues"]}
-        queues: list[tuple[int, str, str, str, api.Table, list[str], bool]] = [
-            (
+        queues = [
+            LoggedQueue(
                 info.group,
                 info.uid,
                 info.vhost,
@@ -91,15 +92,10 @@ class LogSource(ConfirmedReadsApi):
             for info in table.values()
             if info.replicas
         ]
-        return {
-            "cluster": state.cluster,
-            "index": index,
-            "definitions": definitions,
-            "nodes": [*map(self._directory.node_name, state.nodes)],
-            "queues": queues,
-            "epoch": state.site.epoch,
-            "is_writable": state.site.is_writable,
-        }
+        nodes, site = [*map(self._directory.node_name, state.nodes)], state.site
+        return TopologySnapshot(
+            state.cluster, index, definitions, nodes, queues, site.epoch, site.is_writable
+        )
 
     # -- logs -----------------------------------------------------------------------------------------
 

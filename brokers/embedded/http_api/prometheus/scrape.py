@@ -16,9 +16,15 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.link_rows import LinkRow
 from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
-from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue, parse_row
+from brokers.embedded.engine.control.rows import (
+    Channel,
+    Connection,
+    Node,
+    Queue,
+    application_queues,
+    parse_row,
+)
 from brokers.embedded.engine.control.traffic_rows import exchange_statistics
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.prometheus.exporter import Exporter
 from brokers.embedded.http_api.prometheus.exposition import (
@@ -86,9 +92,7 @@ class NodeExporter(Exporter):
         self._node = nodes.pop(gateway.node)
         self._peers = [peer for peer in nodes.values() if not peer.joining]
         self._led_queues = [
-            Queue.from_row(row)
-            for row in snapshot["queues"]
-            if row["leader"] == gateway.node and row["vhost"] != CONSOLE_VHOST
+            Queue.from_row(row) for row in application_queues(snapshot) if row["leader"] == gateway.node
         ]
 
     def add_aggregated(self) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.control.rows import Row, application_queues
 from brokers.embedded.http_api.client_documents import connection_details, consumer_document, fetch_clients
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import item_response, list_response
@@ -14,7 +14,7 @@ from brokers.embedded.http_api.messages import Request, Response
 from brokers.embedded.http_api.queue_documents import declaration, fetch_queue, queue_document, queue_totals
 from brokers.embedded.http_api.rabbitmq_terms import replica_status
 from brokers.embedded.http_api.routing import Routes
-from brokers.embedded.http_api.statistics import QueueStatistics, application_queues
+from brokers.embedded.http_api.statistics import QueueStatistics
 
 routes = Routes()
 

@@ -8,9 +8,11 @@ import pytest
 
 from brokers.embedded.engine import node_process
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.listing import Listing, Query
 from brokers.embedded.engine.control.protocol import BAD_PARAMS, INTERNAL, ControlError
 from brokers.embedded.engine.control.rows import DrainStatus
+from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import Api
 
@@ -66,3 +68,31 @@ def test_results_are_validated_and_unknown_fields_are_ignored() -> None:
     with pytest.raises(ControlError, match="'drain_status' is malformed") as caught:
         command.parse_result({**data, "leaders": "many"})
     assert caught.value.code == INTERNAL
+
+
+def test_entity_is_sent_as_top_level_parameters_without_the_fields_of_its_row() -> None:
+    row = PolicyRow("p", "^q", definition={"max-length": 1}, vhost="shop", queues=7)
+    params = api.SetPolicy(row, row.vhost).to_params()
+    assert params.keys() == {"vhost", "name", "pattern", "apply_to", "priority", "definition"}
+    assert api.SetPolicy.from_params(params) == api.SetPolicy(
+        Policy("p", "^q", "all", 0, row.definition), "shop"
+    )
+
+
+@pytest.mark.parametrize(
+    ("method", "params", "text"),
+    [
+        ("set_policy", {"name": "p", "pattern": 7}, "invalid value 7 for 'pattern'"),
+        ("set_policy", {"name": "p" * 1025, "pattern": ""}, "for 'name'"),
+        ("set_policy", {"name": "p", "pattern": "", "priority": 2**53}, "for 'priority'"),
+        ("set_policy", {"name": "\udcff", "pattern": ""}, "'name' must be a valid Unicode string"),
+        ("set_permissions", {"user": "u", "vhost": "/", "configure": "", "write": ""}, "field `read`"),
+        ("bind", {"source": "e", "destination": "q", "routing_key": "\ud800"}, "'routing_key' must be"),
+        ("bind", {"source": "e", "destination": "q", "kind": "stream"}, "for 'kind'"),
+    ],
+)
+def test_invalid_field_of_an_entity_is_named(method: str, params: dict[str, Any], text: str) -> None:
+    with pytest.raises(ControlError, match=text) as caught:
+        api.COMMANDS[method].from_params({**params, "console_token": "secret"})
+    assert caught.value.code == BAD_PARAMS
+    assert "secret" not in caught.value.text

@@ -16,7 +16,13 @@ from brokers.embedded.engine.control.api.base import (
     Table,
     declare,
 )
-from brokers.embedded.engine.control.archive_rows import ArchiveConfig, ArchiverReport, ArchiveState
+from brokers.embedded.engine.control.archive_rows import (
+    ArchiveConfig,
+    ArchiverReport,
+    ArchiveState,
+    DelayedExchange,
+    TopologySnapshot,
+)
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition
 
@@ -69,20 +75,8 @@ class ImportDefinitions(Command[Imported]):
     overwrite: bool = False
 
 
-class DelayedStore(TypedDict):
-    vhost: str
-    name: str
-    group: int
-    leader: str | None
-    replicas: Sequence[str]
-
-
-class DelayedStores(TypedDict):
-    delayed: list[DelayedStore]
-
-
 @declare("backup_delayed", "read")
-class BackupDelayed(Command[DelayedStores]):
+class BackupDelayed(Command[list[DelayedExchange]]):
     """List the delayed exchanges with the leader and the live replicas of their internal queues."""
 
 
@@ -206,20 +200,8 @@ class PollLogs(Command[NodePollData]):
     max_bytes: Natural = 0
 
 
-class ArchivedTopology(TypedDict):
-    """``queues`` has ``[group, uid, vhost, name, arguments, nodes, delayed]`` for each replicated message store."""
-
-    cluster: str
-    index: int
-    definitions: dict[str, list[Row]]
-    nodes: list[str]
-    queues: list[tuple[int, str, str, str, Table, list[str], bool]]
-    epoch: int
-    is_writable: bool
-
-
 @declare("archive_topology", "read", timeout_s=_BULK_TIMEOUT_S)
-class ArchiveTopology(Command[ArchivedTopology]):
+class ArchiveTopology(Command[TopologySnapshot]):
     """Return the cluster's nodes, replicated queues and definitions, and the site's epoch."""
 
 

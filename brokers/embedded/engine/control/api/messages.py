@@ -23,6 +23,7 @@ from brokers.embedded.engine.control.api.base import (
 from brokers.embedded.engine.control.message_rows import (
     DeadLetterQueue,
     DeadLetterSummary,
+    DelayedSummary,
     Message,
     Receiver,
     Replay,
@@ -206,18 +207,8 @@ class GetTimeline(QueueCommand[Timeline]):
     """Split the queue's retained history into equal time ranges."""
 
 
-class Waiting(TypedDict):
-    messages: int
-    bytes: int
-    end: int
-    next: float | None
-    last: float | None
-    blocked_targets: tuple[str, ...]
-    """The full or fenced queues for which due messages are waiting."""
-
-
 @declare("waiting", "read", "queue leader")
-class CountWaiting(QueueCommand[Waiting], kw_only=True):
+class CountWaiting(QueueCommand[DelayedSummary], kw_only=True):
     """Count the messages in a delayed exchange. ``next`` and ``last`` are the first and the last due time."""
 
     kind: Literal["delayed"] = "delayed"
