@@ -748,6 +748,6 @@ class Balance:
         return not self.moves
 
 
-def application_queues(snapshot: Row) -> list[Row]:
+def application_queues(snapshot: Mapping[str, Any]) -> list[Row]:
     """Return the snapshot's queues, except those of the console."""
     return [row for row in snapshot["queues"] if row["vhost"] != CONSOLE_VHOST]
