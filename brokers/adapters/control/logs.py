@@ -1,20 +1,24 @@
-"""The adapter interface for archiving: reads the Raft logs of queues entry by entry."""
+"""Reads the Raft logs of the embedded cluster's queues for continuous backup, through the control API."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
-from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
+from brokers.adapters.control.calls import ControlCalls
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import ARCHIVER_LEASE_S as ARCHIVER_LEASE_S
 from brokers.embedded.engine.control.archive_rows import ArchiveConfig as ArchiveConfig
 from brokers.embedded.engine.control.archive_rows import ArchiverReport as ArchiverReport
 from brokers.embedded.engine.control.archive_rows import ArchiveState as ArchiveState
+from brokers.embedded.engine.control.archive_rows import LoggedQueue as LoggedQueue
+from brokers.embedded.engine.control.archive_rows import TopologySnapshot
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES as MAX_FULL_LOG_ENTRIES
 from brokers.embedded.engine.core.queue.following import LogHead as LogHead
 from brokers.embedded.engine.core.queue.following import ReadPosition as ReadPosition
+from brokers.embedded.engine.core.queue.following import split_entries
 
 METADATA_GROUP: Final = 0
 """The Raft group of the definitions."""
@@ -32,68 +36,36 @@ class LogPoll:
     logs: Mapping[int, tuple[LogHead, bytes]]
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedQueue:
-    """A queue whose Raft log can be archived, with replicas on ``nodes``.
-
-    Unlike its name and its Raft ``group``, the ``uid`` is never issued twice. If ``delayed`` is set, the
-    log holds the messages of the delayed exchange with that name.
-    """
-
-    group: int
-    uid: str
-    vhost: str
-    name: str
-    arguments: Mapping[str, Any]
-    nodes: Sequence[str]
-    delayed: bool = False
-
-    @property
-    def key(self) -> SourceKey:
-        """The key that identifies the queue in backups."""
-        return (self.vhost, self.name, DELAYED) if self.delayed else (self.vhost, self.name)
-
-
-@dataclass(frozen=True, slots=True)
-class TopologySnapshot:
-    """The cluster's definitions and replicated queues as of entry ``index`` of the metadata Raft log."""
-
-    cluster: str
-    index: int
-    definitions: Definitions
-    nodes: Sequence[str]
-    queues: Sequence[LoggedQueue]
-    epoch: int = 0
-    is_writable: bool = True
-    """False on a standby site and on a former primary."""
-
-
-class Logs(ABC):
+class Logs(ControlCalls):
     """Reads the Raft logs of queues, so that a continuous backup can archive them.
 
     All methods raise ``ClusterError`` and its subclasses.
     """
 
-    @abstractmethod
     def poll(self, node: str, positions: Sequence[ReadPosition], max_bytes: int) -> LogPoll:
         """Read about ``max_bytes`` of the entries after ``positions``. The node retains them for some minutes."""
+        response = self._call(api.PollLogs(positions, max_bytes), node)
+        poll = response["poll"]
+        logs = {head.group: (head, data) for head, data in split_entries(poll["heads"], response["data"])}
+        return LogPoll(poll["boot"], poll["metadata_index"], logs)
 
-    @abstractmethod
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""
+        return self._call(api.ArchiveTopology(), node)
 
-    @abstractmethod
     def open_snapshot(self, node: str, group: int, index: int) -> tuple[str, bytes]:
         """Return a queue's identity and ``QueueState.dump`` at Raft ``index`` or later, and hold its messages."""
+        response = self._call(api.OpenLog(group, index), node)
+        return response["identity"], zlib.decompress(response["data"])
 
-    @abstractmethod
     def archive_state(self) -> ArchiveState:
         """Return the archive's settings, and the archivers that are running."""
+        return self._call(api.GetArchiveState(with_archivers=True))
 
-    @abstractmethod
     def configure_archive(self, config: ArchiveConfig) -> None:
         """Store the archive's settings. Raises ``RequestRejected`` unless their revision is higher."""
+        self._call(api.ConfigureArchive(config))
 
-    @abstractmethod
     def send_heartbeat(self, report: ArchiverReport) -> ArchiveState:
         """Acquire, renew or release the lease. The caller holds it if ``writer`` in the result is its token."""
+        return self._call(api.ArchiverHeartbeat(report))
