@@ -10,6 +10,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
@@ -136,7 +137,9 @@ def test_site_credentials_permit_only_replication(machines: Machines) -> None:
     # The test pairs in place of a standby, so that it knows the site key.
     invitation = primary.send(api.StandbyInvite())["invitation"]
     invitation_key, site_key = invitation.rpartition("/")[2], "the key of the test's site"
-    report = SiteReport("another", "another", 1, 0, ("127.0.0.1:1",), "primary", 0, None, None, "", "")
+    report = SiteReport(
+        "another", "another", 1, 0, ("127.0.0.1:1",), "primary", 0, None, None, "", "", 0, NEWEST_FORMAT
+    )
     pair = api.SitePair(report, site_key, None, has_tls=True)
     assert_refused(SITE_INVITATION, "a wrong key", pair)
     assert_disconnected(SITE_INVITATION, invitation_key, api.StandbyDetach())

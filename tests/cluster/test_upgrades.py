@@ -1,10 +1,10 @@
-"""A rolling upgrade to a synthetic next format under traffic, and a rollback while that is still possible."""
+"""A rolling upgrade to a synthetic next release under traffic, and a rollback while that is still possible."""
 
 from __future__ import annotations
 
 import re
-import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,11 +13,14 @@ from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.types import ClusterUpdate
 from brokers.embedded.engine import __version__
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.nodes.operations import upgrade
 from brokers.framework.operations.base import Job
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
+from tests.cluster.next_release import create_next_release
 from tests.cluster.traffic import Traffic
 
 
@@ -30,6 +33,9 @@ class MixedVersionCluster(Cluster):
 
     def source_of(self, name: str) -> Path:
         return self.source[name]
+
+    def has_logged(self, text: str) -> bool:
+        return any(text.encode() in self.log_path(name).read_bytes() for name in self.names)
 
     def upgrade(self, source: Path, version: str = "", machines: int = 3) -> None:
         """Follow the upgrade operation's instructions with the code in ``source``.
@@ -62,16 +68,7 @@ class NodePerMachineAdapter(EmbeddedCluster):
 
 @pytest.fixture
 def next_release(tmp_path: Path) -> Path:
-    """A copy of the source tree that has another version and supports one more format."""
-    folder = tmp_path / "next"
-    shutil.copytree(PROJECT_ROOT / "brokers", folder / "brokers")
-    for name, line in (
-        ("__init__.py", '__version__ = "next"'),
-        ("cluster_format.py", "NEWEST_FORMAT += 1"),
-    ):
-        with (folder / "brokers" / "embedded" / "engine" / name).open("a") as module:
-            module.write(f"{line}\n")
-    return folder
+    return create_next_release(tmp_path / "next")
 
 
 def test_upgrade_loses_nothing_and_can_be_rolled_back(
@@ -87,19 +84,20 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
         traffic.publish(ports, pause=0.02)
         traffic.consume(ports[1:])
         cluster.upgrade(next_release, machines=1)
-        assert "the cluster now uses it" not in cluster.log_tails()
+        cluster.wait_for(lambda: cluster.has_logged("refused the new message"), "the new message is refused")
+        assert ClusterConfig.load(cluster.config.home).format == NEWEST_FORMAT
         cluster.upgrade(PROJECT_ROOT, version=__version__)
         cluster.upgrade(next_release)
         confirmed = traffic.confirmed()
         cluster.wait_for(lambda: traffic.confirmed() > confirmed, "messages are confirmed after the upgrade")
-        cluster.wait_for(
-            lambda: "the cluster now uses it" in cluster.log_tails(), "the cluster uses the new format"
-        )
+        for text in ("the cluster now uses it", "received the new message", "applied the new entry"):
+            cluster.wait_for(partial(cluster.has_logged, text), text)
+        assert cluster.has_logged("refused the new entry")
         traffic.finish().check()
 
         # Rollback is no longer possible, and the old version reports that.
         cluster.terminate("node1")
         cluster.source["node1"] = PROJECT_ROOT
         cluster.start_node("node1")
-        error = "release is too old for the cluster's format"
+        error = f"has format {NEWEST_FORMAT + 1}"
         cluster.wait_for(lambda: error in cluster.log_tails(), "the old version is rejected")

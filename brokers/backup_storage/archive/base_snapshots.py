@@ -14,6 +14,8 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 
+import msgspec
+
 from brokers.adapters.entries import BlockReader, MessageBlock, QueueState
 from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.interfaces.cluster import Cluster
@@ -170,8 +172,8 @@ class BaseSnapshotReader:
         self._store, self._keys, self._archive, self._encrypted = store, keys, archive, encrypted
         try:
             listing = json.loads(self._get(base.listing))
-            self._state = File(**listing["state"])
-            self._parts = [File(**part) for part in listing["parts"]]
+            self._state = msgspec.convert(listing["state"], File)
+            self._parts = msgspec.convert(listing["parts"], list[File])
         except (ValueError, KeyError, TypeError) as error:
             raise BackupError(f"cannot parse {base.listing.path} of archive {archive}: {error}") from error
 

@@ -1,12 +1,15 @@
-"""The versions of the cluster format: the messages between nodes, and the data that nodes store (decision 0111).
+"""The versions of the cluster format: the messages between processes, and the stored data (decision 0138).
 
-A cluster uses one version at a time (``MetadataState.format``). It raises the version once all nodes support a
-newer one. Until then, each node can be downgraded.
+A cluster uses one version at a time (``Peers.format``). It raises the version once all nodes support a newer one.
+Until then, each node can be downgraded. docs/formats.md describes how to change a format.
 """
 
 from typing import Final
 
-OLDEST_FORMAT: Final = 16
-"""The oldest version that this release supports. It refuses older data directories and peers."""
-NEWEST_FORMAT: Final = 16
+FIRST_FORMAT: Final = 16
+"""The version of release 0.9.0. Stored data since this version stays readable, because logs are never rewritten."""
+# Not ``Final``: mypyc would copy the values into the compiled modules.
+OLDEST_FORMAT = 16
+"""The oldest version that this release can use. It refuses data and peers that were not raised to it."""
+NEWEST_FORMAT = 16
 """The newest version that this release supports, with which it creates clusters."""

@@ -17,10 +17,10 @@ from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NotRequired, Self, TypedDict
 
 from brokers.embedded.engine import hosts, machine_keys
-from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.embedded.engine.credentials import Credential, Keyring, Rotation
 from brokers.embedded.engine.files import locked, write_atomically
 from brokers.embedded.engine.hosts import MAX_PORT
@@ -103,6 +103,20 @@ class NodeConfig:
         return cls(number, name, host, amqp, peer, management, addresses["certificate"])
 
 
+class ClusterFile(TypedDict):
+    """The content of cluster.json. See ``ClusterConfig``."""
+
+    format: int
+    cluster_id: str
+    name: str
+    founders: list[int]
+    next_id: int
+    host: str
+    nodes: tuple[NodeConfig, ...]
+    lost: dict[str, int]
+    pinned: NotRequired[tuple[str, ...]]
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
     """The membership of one cluster, as stored under ``home`` (``MQ_HOME``)."""
@@ -124,6 +138,8 @@ class ClusterConfig:
     """IDs, by name, of the nodes declared lost by ``mqconsole cluster recover``. This overrides the metadata."""
     pinned: tuple[str, ...] = ()
     """The certificates that the nodes may present. Set only on a machine without nodes (see ``is_attached``)."""
+    format: int = NEWEST_FORMAT
+    """The newest cluster format that this machine's data may have. Only ``record_format`` changes it on disk."""
 
     @property
     def is_attached(self) -> bool:
@@ -257,15 +273,18 @@ class ClusterConfig:
     @classmethod
     def join(cls, home: Path, response: dict[str, Any]) -> ClusterConfig:
         """Save the configuration from the cluster's join response. Raise ``ConfigError`` if it is invalid."""
+        if response.get("format") not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+            raise ConfigError(
+                f"the cluster uses format {response.get('format')}, which this version of mqconsole does not "
+                "support; install the cluster's version"
+            )
         secret = str(response.pop("secret", ""))
         write_atomically(home / "cluster" / "secret", secret.encode() + b"\n", mode=0o600)
         files = response.pop("files", {})
         for name in _INHERITED_FILES:
             if name in files:
                 write_atomically(home / "cluster" / name, str(files[name]).encode(), mode=0o600)
-        write_atomically(
-            cls.path(home), json.dumps({"format": OLDEST_FORMAT, **response}, indent=2).encode() + b"\n"
-        )
+        _write_cluster_file(home, response)
         config = cls.load(home)
         config.secret()
         return config
@@ -304,7 +323,10 @@ class ClusterConfig:
         if not isinstance(lost, dict) or not all(isinstance(id_, int) for id_ in lost.values()):
             raise ConfigError(f"{path}: 'lost' must map node names to IDs, not {lost!r}")
         cluster_id, name = _required_string(path, data, "cluster_id"), _required_string(path, data, "name")
-        return cls(home, cluster_id, name, members, tuple(founders), next_id, host, lost, tuple(pinned))
+        format_ = NEWEST_FORMAT if pinned else data["format"]
+        return cls(
+            home, cluster_id, name, members, tuple(founders), next_id, host, lost, tuple(pinned), format_
+        )
 
     @property
     def next_free_id(self) -> int:
@@ -393,23 +415,30 @@ class ClusterConfig:
         self.save()
 
     def save(self) -> None:
-        """Write cluster.json atomically."""
-        nodes = [asdict(node) for node in self.nodes]
-        text = json.dumps(
-            {
-                "format": OLDEST_FORMAT,
-                "cluster_id": self.cluster_id,
-                "name": self.name,
-                "founders": list(self.founders),
-                "next_id": self.next_id,
-                "host": self.host,
-                "nodes": nodes,
-                "lost": self.lost,
-                **({"pinned": self.pinned} if self.is_attached else {}),
-            },
-            indent=2,
-        )
-        write_atomically(self.path(self.home), (text + "\n").encode())
+        """Write cluster.json atomically. An existing file keeps its format, which a node may have raised."""
+        content: ClusterFile = {
+            "format": self.format,
+            "cluster_id": self.cluster_id,
+            "name": self.name,
+            "founders": list(self.founders),
+            "next_id": self.next_id,
+            "host": self.host,
+            "nodes": self.nodes,
+            "lost": dict(self.lost),
+        }
+        if self.is_attached:
+            content["pinned"] = self.pinned
+        with _cluster_file_lock(self.home):
+            if (path := self.path(self.home)).exists():
+                content["format"] = json.loads(path.read_bytes()).get("format", self.format)
+            _write_cluster_file(self.home, content)
+
+    def record_format(self, format_: int) -> None:
+        """Durably raise the format in cluster.json, so that older releases refuse this machine's data."""
+        with _cluster_file_lock(self.home):
+            content = json.loads(self.path(self.home).read_bytes())
+            if content["format"] < format_:
+                _write_cluster_file(self.home, content | {"format": format_})
 
     @staticmethod
     def path(home: Path) -> Path:
@@ -534,10 +563,17 @@ def check_home_format(home: Path) -> None:
 
 
 def _check_format(home: Path, data: object) -> None:
-    """Raise ``ConfigError`` if ``format`` in cluster.json, the oldest that the data may have, is unsupported."""
+    """Raise ``ConfigError`` if this release cannot use the ``format`` in cluster.json."""
     if not isinstance(data, dict):
         raise ConfigError(f"{ClusterConfig.path(home)} must contain a JSON object; restore that file")
+    if data.get("pinned"):
+        return  # A console without nodes stores no cluster data, and may be a release apart from its nodes.
     version = data.get("format")
+    if isinstance(version, int) and FIRST_FORMAT <= version < OLDEST_FORMAT:
+        raise ConfigError(
+            f"{home} has format {version}, but this version of mqconsole needs format {OLDEST_FORMAT}. Nothing "
+            "was changed. Upgrade one release at a time (see 'Upgrading' in docs/install.md)"
+        )
     if not isinstance(version, int) or version < OLDEST_FORMAT:
         raise ConfigError(
             f"{home} was written by an older version of mqconsole, whose data this version cannot read. Nothing "
@@ -549,6 +585,16 @@ def _check_format(home: Path, data: object) -> None:
             f"{home} has format {version}, but this version of mqconsole supports formats up to {NEWEST_FORMAT}. "
             "Nothing was changed. Start the version that wrote it"
         )
+
+
+def _write_cluster_file(home: Path, content: Mapping[str, object]) -> None:
+    write_atomically(ClusterConfig.path(home), json.dumps(content, indent=2, default=asdict).encode() + b"\n")
+
+
+def _cluster_file_lock(home: Path) -> AbstractContextManager[None]:
+    """Return the lock for one update of cluster.json. Unlike ``_members_lock``, it is never held for long."""
+    (home / "cluster").mkdir(mode=0o700, parents=True, exist_ok=True)
+    return locked(home / "cluster" / "cluster.lock")
 
 
 def _members_lock(home: Path) -> AbstractContextManager[None]:

@@ -11,6 +11,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
+import msgspec
+
 from brokers.embedded.engine.files import write_atomically
 
 
@@ -57,7 +59,7 @@ class Rotation:
     def load(cls, folder: Path, credential: Credential) -> Self | None:
         """Return None if no rotation is in progress. Raises OSError, ValueError or TypeError for a damaged file."""
         try:
-            return cls(**json.loads(cls.path(folder, credential).read_bytes()))
+            return msgspec.convert(json.loads(cls.path(folder, credential).read_bytes()), cls)
         except FileNotFoundError:
             return None
 

@@ -182,12 +182,13 @@ class Node:
             self.sync_marker,
             wake=scheduler.wake,
             on_failure=self._on_log_failure,
+            format_=lambda: self.peers.format,
             peer_ids=[node.id for node in local.config.nodes if node.id != me.id],
             scale_buffer=self.memory.scale_buffer,
         )
         self.memory.add_cache(replication.log.resize_caches)
         scheduler.add_work_source(lambda: replication.has_work or replication.has_unwritten_records)
-        self.peers = peers = Peers(
+        self.peers: Peers = Peers(
             me,
             local.boot,
             local.config.cluster_id,
@@ -195,11 +196,13 @@ class Node:
             self.sync_marker,
             clock,
             replication.reportable_position,
-            lambda: metadata.state.format,
+            local.config.format,
             self._credentials.tls,
+            record_format=local.config.record_format,
             on_peer_record=replication.check_peer_record,
             scale_buffer=self.memory.scale_buffer,
         )
+        peers = self.peers
         peers.trust(local.config.rotating_certificates())
         scheduler.on_tick(Phase.RAFT, lambda: replication.tick(scheduler.now()), peers.tick)
         scheduler.on_tick(

@@ -13,7 +13,6 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from brokers.embedded.engine.cluster_format import OLDEST_FORMAT
 from brokers.embedded.engine.config import (
     DEFAULT_AMQP_PORT,
     REPORT_KINDS,
@@ -133,10 +132,7 @@ class Attachment:
         contents = {
             path.parent / Credential.SECRET: answer["key"],
             path.parent / Credential.CONSOLE_PASSWORD: answer["password"],
-            path: json.dumps(
-                {"format": OLDEST_FORMAT, **members, "host": self._name, "pinned": answer["certificates"]},
-                indent=2,
-            ),
+            path: json.dumps({**members, "host": self._name, "pinned": answer["certificates"]}, indent=2),
         }
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

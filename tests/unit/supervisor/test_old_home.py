@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from brokers.embedded.engine import config as config_module
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.supervisor.child import PROJECT_ROOT
@@ -68,3 +69,40 @@ def test_settings_of_the_console_are_not_loaded(tmp_path: Path) -> None:
     )
     assert INSTRUCTIONS in result.stderr
     assert file_states(tmp_path) == before
+
+
+def test_raised_format_is_never_lowered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stale = ClusterConfig.ensure(tmp_path, 1)
+    assert stale.format == NEWEST_FORMAT
+    monkeypatch.setattr(config_module, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+    assert ClusterConfig.ensure(tmp_path, 2).format == NEWEST_FORMAT
+    stale.record_format(NEWEST_FORMAT + 1)
+    assert len(ClusterConfig.load(tmp_path).nodes) == 2
+    stale.record_format(NEWEST_FORMAT)
+    stale.save()
+    ClusterConfig.mark_lost(tmp_path, {"node9": 9})
+    assert ClusterConfig.load(tmp_path).format == NEWEST_FORMAT + 1
+
+
+def test_release_that_drops_a_format_opens_only_raised_homes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = ClusterConfig.ensure(tmp_path, 1)
+    for name in ("OLDEST_FORMAT", "NEWEST_FORMAT"):
+        monkeypatch.setattr(config_module, name, NEWEST_FORMAT + 1)
+    with pytest.raises(ConfigError, match="Upgrade one release at a time"):
+        ClusterConfig.load(tmp_path)
+    config.record_format(NEWEST_FORMAT + 1)
+    assert ClusterConfig.load(tmp_path).format == NEWEST_FORMAT + 1
+
+
+def test_joining_machine_takes_the_format_of_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = ClusterConfig.ensure(tmp_path / "member", 1)
+    response = json.loads(ClusterConfig.path(config.home).read_text()) | {"secret": config.secret().hex()}
+    with pytest.raises(ConfigError, match="install the cluster's version"):
+        ClusterConfig.join(tmp_path / "new", response | {"format": NEWEST_FORMAT + 1})
+    assert not (tmp_path / "new").exists()
+    monkeypatch.setattr(config_module, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+    assert ClusterConfig.join(tmp_path / "new", response).format == NEWEST_FORMAT

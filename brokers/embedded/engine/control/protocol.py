@@ -55,6 +55,8 @@ JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
 """The invitation ID that a client sends to authenticate with the join secret."""
 CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
 """The parameter with a console's fencing token. See ``management.console_host``."""
+REQUIRED_FORMAT: Final = "required_format"
+"""The parameter with the cluster format that a call needs, so that no node ignores a parameter that it lacks."""
 SITE: Final = "site"
 SITE_INVITATION: Final = "site-invitation"
 SITE_REHEARSAL: Final = "site-rehearsal"

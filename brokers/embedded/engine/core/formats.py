@@ -1,8 +1,10 @@
 """Declares which cluster format introduced a type or a field, and refuses values that a cluster cannot use yet.
 
-Every type that is stored or sent to another process has the class attribute ``SINCE_FORMAT``. A field that a later
-format adds has a default, and is annotated as ``Annotated[int, Since(17)]``. Older nodes understand a value as long
-as each such field has its default.
+A type that is stored or sent to another process has the class attribute ``SINCE_FORMAT``, or else is as old as the
+field that holds it. A field that a later format adds has a default, and is annotated as
+``Annotated[int, Since(17)]``. Older nodes understand a value as long as each such field has its default.
+
+tests/data/schema.txt describes all of these types. See docs/formats.md.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping
 from functools import cache
-from typing import Any, NamedTuple, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -25,6 +27,12 @@ class Since(NamedTuple):
 
 class FormatTooOld(Exception):
     """A value needs a newer format than its readers have."""
+
+    def __init__(self, subject: str, required: int, cluster_format: int) -> None:
+        super().__init__(
+            f"{subject} needs cluster format {required}, but the cluster uses format {cluster_format}. "
+            "Upgrade all nodes, and then try again"
+        )
 
 
 class DeclaredField(NamedTuple):
@@ -71,6 +79,17 @@ def _get_since_format(annotation: object) -> int:
     return next((marker.format for marker in markers if isinstance(marker, Since)), 0)
 
 
+@cache
+def _is_plain(annotation: Any) -> bool:
+    """Return whether ``annotation`` permits only values that every format has, such as numbers and JSON."""
+    if arguments := get_args(annotation):
+        origin = get_origin(annotation)
+        if origin is Annotated:
+            return _is_plain(arguments[0])
+        return not (isinstance(origin, type) and get_fields(origin)) and all(map(_is_plain, arguments))
+    return annotation in (Any, bool, bytes, float, int, str, type(None), ...)
+
+
 def get_required_format(value: object) -> int:
     """Return the oldest format that can represent ``value`` and everything in it, or 0 if every format can."""
     required: int = getattr(type(value), "SINCE_FORMAT", 0)
@@ -78,7 +97,8 @@ def get_required_format(value: object) -> int:
     if fields := get_fields(cls):
         for field in fields:
             if (item := getattr(value, field.name)) != field.default:
-                required = max(required, field.since_format, get_required_format(item))
+                nested = 0 if _is_plain(field.annotation) else get_required_format(item)
+                required = max(required, field.since_format, nested)
     elif isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray | memoryview):
         items = value.values() if isinstance(value, Mapping) else value
         required = max([required, *map(get_required_format, items)])
@@ -91,7 +111,4 @@ def check_format(value: object, cluster_format: int) -> None:
     The value is inspected only during an upgrade, while the cluster's format is older than this release's.
     """
     if cluster_format < NEWEST_FORMAT and (required := get_required_format(value)) > cluster_format:
-        raise FormatTooOld(
-            f"{type(value).__name__} needs cluster format {required}, but the cluster uses format "
-            f"{cluster_format}. Upgrade all nodes, and then try again"
-        )
+        raise FormatTooOld(type(value).__name__, required, cluster_format)

@@ -7,9 +7,11 @@ one frame, so the receiver decodes the messages of all groups with one call.
 from __future__ import annotations
 
 from struct import Struct
-from typing import Final
+from typing import ClassVar, Final
 
 import msgspec
+
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 
 _BATCH_MARKER: Final = 0xDC
 """The first byte of a batch: MessagePack's "array 16". A message with a large payload starts with another byte."""
@@ -21,6 +23,8 @@ _BATCH_HEADER: Final = Struct(">BH")
 
 class PeerMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A message between nodes. Each subclass has a ``tag`` that is unique on its channel."""
+
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
 
 
 encode_message: Final = msgspec.msgpack.Encoder().encode

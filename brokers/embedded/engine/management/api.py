@@ -7,6 +7,8 @@ import json
 import logging
 from collections.abc import Awaitable, Callable
 
+import msgspec
+
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.control import api, protocol
@@ -21,9 +23,9 @@ from brokers.embedded.engine.management.cluster_view import ClusterRows
 from brokers.embedded.engine.management.exchange_traffic import TrafficApi
 from brokers.embedded.engine.management.nodes import NodesApi
 from brokers.embedded.engine.node.cluster.draining import Draining
-from brokers.embedded.engine.node.cluster.machines import MEMBERS_KEY, REMOVED_KEY, Machines
+from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.membership import MAX_CAUGHT_UP_LAG
-from brokers.embedded.engine.node.cluster.peers import JSON
+from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.tls import RELOAD_INTERVAL_S
@@ -187,8 +189,7 @@ class NodeApi(ManagementApi):
         finally:
             self._queues.on_hello.pop(info.group, None)
         unavailable_ms = round((self._scheduler.now() - started_at) * 1000, 1)
-        report = {"failover": info.group, "unavailable_ms": unavailable_ms}
-        self._peers.send(leader, JSON, [json.dumps(report).encode()], JSON)
+        send_notice(self._peers, [leader], Notice(transfer=(info.group, unavailable_ms)))
         self._peers.flush()
         return {
             "from": self._local.me.name,
@@ -208,12 +209,13 @@ class NodeApi(ManagementApi):
                 protocol.attach_data(message, binary_data)
             if self._calls.receive(node, message):
                 return
-            if MEMBERS_KEY in message:
-                self._machines.on_members(message[MEMBERS_KEY])
-            elif REMOVED_KEY in message:
+            notice = msgspec.convert(message, Notice, str_keys=True)
+            if notice.members:
+                self._machines.on_members(notice.members)
+            elif notice.is_removed:
                 self._machines.on_removed()
             else:
-                self.view.on_report(node, message)
+                self.view.on_notice(node, notice)
 
 
 async def _run_periodically(check: Callable[[], Awaitable[None]], interval_s: float) -> None:

@@ -15,8 +15,6 @@ from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from typing import Any
 
-import msgspec
-
 from brokers.embedded.engine.control import api, rows
 from brokers.embedded.engine.control.protocol import Params, validate
 from brokers.embedded.engine.control.rows import QueueState, ReplicaRole, Row
@@ -25,10 +23,10 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.node_stats import Statistics
 from brokers.embedded.engine.management.peer_reports import Reports
-from brokers.embedded.engine.management.queue_stats import Measurement, QueueRows, leaderless_row
+from brokers.embedded.engine.management.queue_stats import QueueRows, leaderless_row
+from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
-from brokers.embedded.engine.node.shares import SharesReport
 
 
 class TimeBudget:
@@ -193,44 +191,38 @@ class ClusterRows(Component):
 
     def _send_report(self, changed: list[Row]) -> None:
         me = self._local.me.id
-        node_report = {
-            # An outdated fence would make the peers cancel the consumers of a queue that has just recovered.
-            "node": self._node_reports[me] | {"fenced": self._queues.fences.report()},
-            "clients": self._clients[me],
-            "watched": self._watchers > 0,
-        }
-        self._reports.send(node_report, changed)
+        # An outdated fence would make the peers cancel the consumers of a queue that has just recovered.
+        row = self._node_reports[me] | {"fenced": self._queues.fences.report()}
+        self._reports.send(StatisticsReport(row, self._clients[me], self._watchers > 0, changed))
 
-    def on_report(self, node: int, report: dict[str, Any]) -> None:
-        """Handle a peer's statistics report, or its measurements of latencies or of a leadership transfer."""
-        if "measurements" in report:
+    def on_notice(self, node: int, notice: Notice) -> None:
+        """Handle a peer's statistics, its shares, or its measurements of latencies or of a leadership transfer."""
+        if notice.measurements:
             with self.budget.work():
-                self._queue_rows.add_measurements(validate(report["measurements"], list[Measurement]))
-            return
-        if "shares" in report:
-            self._broker.shares.on_peer_report(
-                node, msgspec.convert(report["shares"], SharesReport, str_keys=True)
-            )
-            return
-        if "failover" in report:
-            replica = self._queues.replicas.get(report["failover"])
+                self._queue_rows.add_measurements(notice.measurements)
+        elif notice.shares is not None:
+            self._broker.shares.on_peer_report(node, notice.shares)
+        elif notice.transfer is not None:
+            group, unavailable_ms = notice.transfer
+            replica = self._queues.replicas.get(group)
             if replica is not None and replica.failover is not None:
-                replica.failover = replace(
-                    replica.failover, unavailable_ms=report["unavailable_ms"], reason="transfer"
-                )
-                self._queues.stale_stats.add(replica.group)
-            return
-        self._statistics.on_peer_report(report["node"])
-        self._node_reports[node] = report["node"]
-        self._alarms.on_peer_report(node, report["node"])
-        self._queues.fences.on_peer_report(node, report["node"].get("fenced", {}))
-        self._clients[node] = report["clients"]
-        self._peer_has_watchers[node] = report.get("watched", False)
-        self._broker.registry.peer_counts[node] = report["clients"]
+                replica.failover = replace(replica.failover, unavailable_ms=unavailable_ms, reason="transfer")
+                self._queues.stale_stats.add(group)
+        elif notice.statistics is not None:
+            self._on_statistics(node, notice.statistics)
+
+    def _on_statistics(self, node: int, report: StatisticsReport) -> None:
+        self._statistics.on_peer_report(report.node)
+        self._node_reports[node] = report.node
+        self._alarms.on_peer_report(node, report.node)
+        self._queues.fences.on_peer_report(node, report.node.get("fenced", {}))
+        self._clients[node] = report.clients
+        self._peer_has_watchers[node] = report.is_watched
+        self._broker.registry.peer_counts[node] = report.clients
         reported = self._reported
         self._record_rows(
             row
-            for row in report["queues"]
+            for row in report.queues
             if (known := reported.get(row["group"])) is None or known["term"] <= row["term"]
         )
         self._schedule_compare()

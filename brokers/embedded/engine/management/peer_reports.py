@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 
-import msgspec
+from msgspec import structs
 
-from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.management.queue_stats import QueueRows
+from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport, send_notice
 from brokers.embedded.engine.node.cluster.peers import JSON, PeerConnection, Peers
 
 SYNC_BATCH_SIZE = 250
@@ -27,24 +26,21 @@ class Reports:
         """The connections on which the peer has been sent all queue rows and every change since."""
         self._sync_tasks: set[asyncio.Task[None]] = set()
 
-    def send(self, node_report: Row, changed: list[Row]) -> None:
-        """Send this node's statistics and those of the ``changed`` queues to all peers.
+    def send(self, report: StatisticsReport) -> None:
+        """Send ``report``, which has the queues that have changed, to all peers.
 
         A newly connected peer also receives the statistics of all other queues that this node leads.
         """
         peers = self._peers
-        report = _encode_report(node_report, changed)
         connections = {
             peer: connection
             for peer, connection in peers.connections.items()
             if not peers.is_backlogged(peer, JSON)
         }
+        send_notice(peers, connections, Notice(statistics=report))
         for peer, connection in connections.items():
-            peers.send(peer, JSON, [report], JSON)
             if self._synced_connections.get(peer) is not connection:
-                task = asyncio.get_running_loop().create_task(
-                    self._send_all_rows(peer, connection, node_report)
-                )
+                task = asyncio.get_running_loop().create_task(self._send_all_rows(peer, connection, report))
                 self._sync_tasks.add(task)
                 task.add_done_callback(self._sync_tasks.discard)
         self._synced_connections = connections
@@ -58,9 +54,9 @@ class Reports:
         )
         self._rows.add_measurements(by_leader.pop(me, ()))
         for peer, measurements in by_leader.items():
-            peers.send(peer, JSON, [msgspec.json.encode({"measurements": measurements})], JSON)
+            send_notice(peers, [peer], Notice(measurements=measurements))
 
-    async def _send_all_rows(self, peer: int, connection: PeerConnection, node_report: Row) -> None:
+    async def _send_all_rows(self, peer: int, connection: PeerConnection, report: StatisticsReport) -> None:
         """Send the statistics of all locally led queues to a peer, in batches that do not block the loop."""
         groups = list(self._rows.all())
         for at in range(0, len(groups), SYNC_BATCH_SIZE):
@@ -68,12 +64,8 @@ class Reports:
                 return
             current = self._rows.all()
             rows = [current[group] for group in groups[at : at + SYNC_BATCH_SIZE] if group in current]
-            self._peers.send(peer, JSON, [_encode_report(node_report, rows)], JSON)
+            send_notice(self._peers, [peer], Notice(statistics=structs.replace(report, queues=rows)))
             self._peers.flush()
             await asyncio.sleep(0)
             while connection.outbox.waiting[JSON] and not connection.closed:  # noqa: ASYNC110  # no event to await
                 await asyncio.sleep(POLL_INTERVAL_S)
-
-
-def _encode_report(node_report: Row, queues: list[Row]) -> bytes:
-    return json.dumps({**node_report, "queues": queues}, separators=(",", ":")).encode()

@@ -13,9 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from heapq import nlargest
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Literal
-
-import msgspec
+from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control.rows import Restriction
 from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, OWNER_FACTOR, Owner, ResourceAccount
@@ -30,7 +28,7 @@ from brokers.embedded.engine.core.metadata.topology_size import (
     QUEUE_MEMORY_BYTES,
     measure_resource,
 )
-from brokers.embedded.engine.node.cluster.peers import JSON
+from brokers.embedded.engine.node.cluster.notices import Notice, Resource, SharesReport, send_notice
 from brokers.embedded.engine.node.queues.replicas import DurableReplica
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.safe_log import RateLimit
@@ -56,22 +54,8 @@ _GROWING_COMMANDS: Final = frozenset(
     {"declare_queue", "declare_exchange", "bind", "set_policy", "set_parameter"}
 )
 
-Resource = Literal["memory", "disk", "max-bytes"]
 _log = logging.getLogger(__name__)
 _log.addFilter(RateLimit())
-
-
-class SharesReport(msgspec.Struct):
-    """The part of a node's accounts that concerns the publishers of all nodes."""
-
-    queues: dict[int, Resource] = {}
-    """The replicas that are over their share, by Raft group ID."""
-    stored: dict[str, int] = {}
-    """The bytes in the queues that the node leads, for each virtual host that has the limit ``max-bytes``."""
-    disk_vhosts: dict[str, bool] = {}
-    """The virtual hosts that may store nothing more. True if that includes copies of internal messages."""
-    max_delivery_bytes: dict[str, int] = {}
-    """The virtual hosts whose consumers on this node cannot take a message of every size now."""
 
 
 @dataclass(slots=True)
@@ -275,8 +259,7 @@ class Shares:
         )
         previous, self._report = self._report, report
         if report != previous or (is_forced and report != SharesReport()):
-            for peer in self._peers.connections:
-                self._peers.send(peer, JSON, [msgspec.json.encode({"shares": report})], JSON)
+            send_notice(self._peers, self._peers.connections, Notice(shares=report))
         if report != previous or is_forced:
             self._apply()
 

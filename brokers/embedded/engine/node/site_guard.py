@@ -44,6 +44,8 @@ class SiteGuard:
         """The time (``monotonic_s``) of this node's last poll that the standby has acknowledged."""
         self.knows_role = False
         """False from the start of the process until it is known that the other site has not taken over."""
+        self.other_report: tuple[str, site_pair.SiteReport] | None = None
+        """The key of the other site, and its last report."""
         self.definitions_version = 0
         """Incremented whenever the replicated definitions may have changed. Valid only in this process."""
         self._last_progress = (0, monotonic_s())
@@ -55,6 +57,11 @@ class SiteGuard:
     @property
     def site(self) -> Site:
         return self._metadata.state.site
+
+    def limit_format(self, supported: int) -> int:
+        """Return how far the other site lets this one raise its format. See ``site_pair.limit_format``."""
+        key, report = self.other_report or ("", None)
+        return site_pair.limit_format(self.site, report if key == self.site.key else None, supported)
 
     def is_lag_exceeded(self) -> bool:
         site = self._metadata.state.site

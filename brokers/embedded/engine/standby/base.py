@@ -54,7 +54,8 @@ class SiteComponent(ConfirmedReadsApi):
             site,
             state.cluster,
             state.cluster_name(self._local.cluster_name),
-            state.format,
+            self._peers.format,
             self._clock.now(),
             self._addresses(site.own_addresses),
+            self._peers.supported_format(state.nodes),
         )

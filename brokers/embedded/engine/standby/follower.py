@@ -19,7 +19,6 @@ from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
-from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError, conflict
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, LaggingQueue, LagReason, ReplicationProgress
@@ -265,8 +264,8 @@ class Follower(SiteComponent):
         self._is_acknowledged = False
         self._unsent = set()
         poll = await self._client().send(api.SitePoll(site.epoch, request))
-        if poll["report"].format > NEWEST_FORMAT:
-            raise conflict("the primary runs a newer version of mqconsole; upgrade this site")
+        if poll["report"].format > self._peers.format:
+            raise conflict("the primary uses a newer cluster format; upgrade all nodes of this site")
         known = self._led_groups
         self._needs_full_poll = any(
             node["needs_full_poll"] or (node["groups"] is None and node["node"] not in known)

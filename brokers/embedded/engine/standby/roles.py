@@ -151,7 +151,7 @@ class SiteApi(SiteComponent):
     async def _react(self, report: SiteReport, key: str, asked_in_version: int | None = None) -> None:
         if report.cluster == self._state.cluster:
             raise conflict("the address of the other site leads to this cluster, or to a copy of its data")
-        self._contact = report, monotonic_s()
+        self._contact, self._guard.other_report = (report, monotonic_s()), (key, report)
         is_acknowledged = monotonic_s() - self._guard.acknowledged_at < api.MIN_MAX_LAG_S / 2
         await self._update(
             key,
@@ -425,6 +425,7 @@ class SiteApi(SiteComponent):
         site = await self._current_site("primary", "standby", action="accept a standby")
         if command.report.cluster == self._state.cluster:
             raise conflict("a cluster cannot follow itself; run this command on the other site")
+        site_pair.require_format(self._peers.format, command.report, "pair the sites")
         if site.role == "primary":
             if not site.invitation_key:
                 raise auth_failed("this invitation has just been used; create a new one")
@@ -479,6 +480,7 @@ class SiteApi(SiteComponent):
             await self._client().send(api.StandbySwitchover(command.epoch))
             return
         other = await self._exchange()  # Afterward, this site has to reach the other one.
+        site_pair.require_format(other.format, await self._report(), "switch over")
         site = await self._current_site(*SOURCE_ROLES, action="switch over")
         if site.role != "primary" or site.epoch != command.epoch:
             return

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import (
     affects_standby,
     encode_definitions,
 )
-from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, STAGING_PREFIX, Site
+from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, STAGING_PREFIX, Site, SiteRole
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import (
@@ -296,3 +296,34 @@ def test_primary_is_promotable_only_with_a_recovery_point(
     api = SiteApi(Mock(metadata=new_site(key="key", epoch=1)), Mock(), Mock(), source, Mock())
     progress, recovery_point_s = api._progress()
     assert (progress.promotion_blocker, recovery_point_s is None) == (blocker, bool(blocker))
+
+
+@pytest.mark.parametrize(
+    ("role", "other_formats", "limit"),
+    [
+        ("primary", None, 0),
+        ("primary", (16, 16), 16),
+        ("primary", (16, 17), 16),
+        ("demoted", (16, 17), 16),
+        ("primary", (17, 17), 17),
+        ("standby", (16, 16), 16),
+        ("standby", (16, 17), 17),
+        ("fenced", (18, 18), 17),
+    ],
+)
+def test_standby_raises_its_format_first_once_both_sites_support_it(
+    role: SiteRole, other_formats: tuple[int, int] | None, limit: int
+) -> None:
+    other = None
+    if other_formats is not None:
+        other = replace(REPORT, format=other_formats[0], supported_format=other_formats[1])
+    assert site_pair.limit_format(Site(role=role, key="key"), other, 17) == limit
+    for unpaired in (Site(role=role), Site(role=role, key="key", is_detached=True)):
+        assert site_pair.limit_format(unpaired, other, 17) == 17
+
+
+def test_site_cannot_follow_a_format_that_it_does_not_support() -> None:
+    follower = replace(REPORT, format=16, supported_format=17)
+    site_pair.require_format(17, follower, "switch over")
+    with pytest.raises(site_pair.TransitionRefused, match="replicate format 18; upgrade all of its nodes"):
+        site_pair.require_format(18, follower, "switch over")

@@ -6,12 +6,14 @@ import asyncio
 import json
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.management import base
 from brokers.embedded.engine.management.history import HistoryApi
@@ -46,7 +48,7 @@ def make_calls(boot: int, sent: list[dict[str, Any]]) -> rpc.RpcDispatcher:
         sent.append(json.loads(parts[0]))
         return True
 
-    peers = SimpleNamespace(connections={2: None}, send=send, flush=lambda: None)
+    peers = SimpleNamespace(connections={2: None}, send=send, flush=lambda: None, format=NEWEST_FORMAT)
     return assemble(
         rpc.RpcDispatcher,
         metadata=Metadata(),
@@ -138,3 +140,20 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
 
     monkeypatch.setattr(base, "queue_of", lambda state, params: SimpleNamespace(group=7, name="orders"))
     asyncio.run(run())
+
+
+class NewerPing(api.Ping):
+    is_deep: Annotated[bool, Since(NEWEST_FORMAT + 1)] = False
+
+
+def test_call_from_a_newer_release_is_refused_only_if_it_uses_something_new(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(api.base, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+    assert NewerPing().to_params() == api.Ping().to_params()
+    with pytest.raises(
+        ControlError, match=f"'ping' needs cluster format {NEWEST_FORMAT + 1}.*Upgrade all nodes"
+    ):
+        asyncio.run(make_calls(1, []).call("ping", NewerPing(is_deep=True).to_params()))
+    with pytest.raises(ControlError, match="unknown method 'newer'"):
+        asyncio.run(make_calls(1, []).call("newer", {}))

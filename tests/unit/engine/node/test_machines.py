@@ -220,7 +220,7 @@ def test_returning_node_learns_of_new_nodes_but_not_of_removed_ones(tmp_path: Pa
     machines = machines_with(
         local=SimpleNamespace(config=config, me=first), peers=SimpleNamespace(set_members=followed.extend)
     )
-    machines.on_members([asdict(replace(first, host="10.0.0.9")), asdict(second), asdict(third)])
+    machines.on_members((replace(first, host="10.0.0.9"), second, third))
     assert followed == [third]
 
 
@@ -231,7 +231,11 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
     config.save()
     metadata = Metadata()
     peers = SimpleNamespace(
-        set_members=lambda others: None, flush=lambda: None, connections={}, connected_hosts=dict
+        set_members=lambda others: None,
+        flush=lambda: None,
+        connections={},
+        connected_hosts=dict,
+        format=NEWEST_FORMAT,
     )
     machines = machines_with(local=SimpleNamespace(config=config, me=me), metadata=metadata, peers=peers)
 
@@ -268,6 +272,7 @@ def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disc
 
     peers = SimpleNamespace(
         connections=connections,
+        format=NEWEST_FORMAT,
         connected_hosts=dict,
         send=lambda peer, channel, parts, lane: events.append((peer, parts)),
         flush=lambda: events.append("flushed"),
@@ -297,4 +302,4 @@ def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disc
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(follow())
-    assert events == [(other.id, [b'{"removed": 2}']), "flushed", []]
+    assert events == [(other.id, [b'{"is_removed":true}']), "flushed", []]

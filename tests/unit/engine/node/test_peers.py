@@ -14,6 +14,7 @@ from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.peer_stream import MIN_WINDOW_BYTES
 from brokers.embedded.engine.node.clocks import SteadyClock
+from brokers.embedded.engine.node.cluster import peers as peers_module
 from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, QUEUE, Peers
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
@@ -27,8 +28,8 @@ class LinkEnd:
 
     def __init__(self, config: ClusterConfig, me: NodeConfig) -> None:
         self.me = me
-        self.format = NEWEST_FORMAT
-        """The cluster's format version, as known to this node."""
+        self.recorded_formats: list[tuple[int, int]] = []
+        """Each format that the node has recorded, with the number of frames that it had received by then."""
         self.frames: list[tuple[int, int]] = []
         """(channel, size) of each received frame."""
         self.connected = asyncio.Event()
@@ -39,7 +40,8 @@ class LinkEnd:
             sync_marker,
             SteadyClock(sync_marker),
             lambda: (1, 0),
-            lambda: self.format,
+            config.format,
+            record_format=lambda format_: self.recorded_formats.append((format_, len(self.frames))),
             on_peer_record=lambda node, boot, position: None,
         )
         self.peers.handler = self
@@ -120,7 +122,7 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
 
     async def run() -> bool:
         first, second = await start_pair(tmp_path)
-        second.format = format_
+        second.peers.format = format_
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(attempts) < 4 and not second.connected.is_set():
                 await asyncio.sleep(0.01)
@@ -135,17 +137,41 @@ def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgrade
     assert bool(warnings) == (format_ > NEWEST_FORMAT)
 
 
-def test_connection_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(tmp_path: Path) -> None:
-    """A node that has just started accepts any version until it has read the format from the metadata."""
-
+def test_connection_to_an_older_version_is_closed_when_the_cluster_format_is_upgraded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def run() -> None:
         first, second = await start_pair(tmp_path)
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await second.connected.wait()
-            second.format = NEWEST_FORMAT + 1
-            while second.connected.is_set():
-                second.peers.tick()
-                await asyncio.sleep(0)
+            with pytest.raises(ValueError, match="upgrade this node"):
+                second.peers.raise_format(NEWEST_FORMAT + 1)
+            monkeypatch.setattr(peers_module, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+            second.peers.raise_format(NEWEST_FORMAT + 1)
+            assert second.peers.connections[first.me.id].closed
+        await second.peers.close()
+        await first.peers.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_peer_records_a_raised_format_before_it_receives_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_connected: bool
+) -> None:
+    monkeypatch.setattr(peers_module, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+
+    async def run() -> None:
+        first, second = await start_pair(tmp_path)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            if is_connected:
+                await first.connected.wait()
+            first.peers.raise_format(NEWEST_FORMAT + 1)
+            await first.connected.wait()
+            first.peers.send(second.me.id, LEASE, [b"newer"])
+            first.peers.flush()
+            await second.frame_received.wait()
+        assert first.recorded_formats == second.recorded_formats == [(NEWEST_FORMAT + 1, 0)]
         await second.peers.close()
         await first.peers.close()
 

@@ -20,8 +20,10 @@ from typing import (
 
 from msgspec import Meta, Struct, structs
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
 from brokers.embedded.engine.control.protocol import (
     INTERNAL,
+    REQUIRED_FORMAT,
     ControlError,
     Params,
     bad_params,
@@ -29,6 +31,7 @@ from brokers.embedded.engine.control.protocol import (
     validate,
 )
 from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
+from brokers.embedded.engine.core.formats import get_required_format
 
 Result = TypeVar("Result", covariant=True)
 _CommandType = TypeVar("_CommandType", bound="type[Command[Any]]")
@@ -88,6 +91,7 @@ class RequiredLogin(Struct):
 class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     """A request, whose fields are its parameters. ``declare`` sets the class variables."""
 
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
     method: ClassVar[str]
     result_type: ClassVar[Any]
     effect: ClassVar[Effect]
@@ -119,7 +123,10 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
         return cls(**{name: getattr(row, name) for name in cls.__struct_fields__ if hasattr(row, name)})
 
     def to_params(self) -> Params:
-        return cast(Params, to_builtins(self))
+        params = cast(Params, to_builtins(self))
+        if NEWEST_FORMAT > FIRST_FORMAT and (required := get_required_format(self)) > FIRST_FORMAT:
+            params[REQUIRED_FORMAT] = required
+        return params
 
     def encode_result(self, result: object) -> object:
         """Convert a handler's result to plain JSON."""

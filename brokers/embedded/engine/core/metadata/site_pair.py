@@ -45,13 +45,43 @@ class SiteReport:
     switchover: str
     declined_switchover: str
     limit_version: int = 0
+    supported_format: int = 0
+    """The newest format that all nodes of the site support. It is at least ``format``, which they use."""
 
 
 def describe(
-    site: Site, cluster: str, name: str, format_: int, time: int, addresses: tuple[str, ...]
+    site: Site,
+    cluster: str,
+    name: str,
+    format_: int,
+    time: int,
+    addresses: tuple[str, ...],
+    supported_format: int = 0,
 ) -> SiteReport:
     state = site.role, site.epoch, site.max_lag_s, site.lease_s, site.switchover, site.declined_switchover
-    return SiteReport(cluster, name, format_, time, addresses, *state, site.limit_version)
+    return SiteReport(cluster, name, format_, time, addresses, *state, site.limit_version, supported_format)
+
+
+def limit_format(site: Site, other: SiteReport | None, supported: int) -> int:
+    """Return how far ``site``, whose nodes support the format ``supported``, may raise its format.
+
+    A standby stores the primary's entries, so it raises its format first. It waits until the primary supports that
+    format, because a switchover reverses the roles.
+    """
+    if not site.key or site.is_detached or site.is_rehearsal:
+        return supported
+    if other is None:
+        return 0
+    return min(supported, other.format if site.role in SOURCE_ROLES else other.supported_format)
+
+
+def require_format(format_: int, follower: SiteReport, action: str) -> None:
+    """Raise ``TransitionRefused`` if ``follower`` could not replicate a site that uses ``format_``."""
+    if follower.supported_format < format_:
+        raise TransitionRefused(
+            f"cannot {action}: site {follower.name!r} supports cluster format {follower.supported_format}, but "
+            f"would have to replicate format {format_}; upgrade all of its nodes"
+        )
 
 
 def require_role(site: Site, *roles: str, action: str) -> None:

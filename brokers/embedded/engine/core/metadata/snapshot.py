@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
 from brokers.embedded.engine.core.messages.table_values import (
     arguments_from_json,
     fields_to_json,
@@ -164,10 +164,10 @@ def load(data: bytes) -> MetadataState:
     value = json.loads(data)
     if not isinstance(value, dict) or "format" not in value:
         raise ValueError("cannot load the cluster metadata: the data is not a snapshot of the metadata")
-    if value["format"] not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+    if value["format"] not in range(FIRST_FORMAT, NEWEST_FORMAT + 1):
         raise ValueError(
             f"metadata snapshot has format {value['format']}; this release supports formats "
-            f"{OLDEST_FORMAT} to {NEWEST_FORMAT}"
+            f"{FIRST_FORMAT} to {NEWEST_FORMAT}"
         )
     try:
         return _load(value)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from brokers.embedded.engine.cluster_format import OLDEST_FORMAT
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.metadata.budget import CascadeBudget
 from brokers.embedded.engine.core.metadata.events import (
@@ -51,7 +51,7 @@ class MetadataState:
 
     def __init__(self) -> None:
         self.cluster = ""
-        self.format = OLDEST_FORMAT
+        self.format = FIRST_FORMAT
         """The format version of peer messages, logs and snapshots. All nodes support it."""
         self.next_group = 1
         self.next_node = 1

@@ -15,6 +15,8 @@ from struct import Struct, pack, unpack_from
 from typing import Final, NamedTuple, cast
 from zlib import crc32
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
+from brokers.embedded.engine.core.formats import FormatTooOld
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 
 PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
@@ -29,6 +31,8 @@ COPIES: Final = 18
 """See ``forwarding``."""
 JUMP: Final = 19
 """See ``offsets``."""
+SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT)
+"""The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
 """Set in the sender ID of a restore, and in no boot ID."""
 PUBLISH_KINDS: Final = (PUBLISH, KEYED)
@@ -137,6 +141,12 @@ class DeduplicationKey(NamedTuple):
     scope: int
     size: int
     ttl: int
+
+
+def check_entry_format(payload: bytes, cluster_format: int) -> None:
+    """Raise ``FormatTooOld`` if replicas with ``cluster_format`` cannot apply the entry ``payload``."""
+    if cluster_format < NEWEST_FORMAT and (required := SINCE_FORMATS[payload[0]]) > cluster_format:
+        raise FormatTooOld(f"a queue entry of kind {payload[0]}", required, cluster_format)
 
 
 def message_prefix(route: bytes, header: bytes) -> bytes:

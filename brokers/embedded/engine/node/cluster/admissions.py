@@ -54,6 +54,7 @@ def join_response(
     # Lagging metadata can still list a node whose replacement, with a higher ID, has taken its name.
     others = {node.name: node for node in known_nodes(config, state) if node.host != new_node.host}
     return {
+        "format": max(config.format, state.format),
         "cluster_id": config.cluster_id,
         "name": config.name,
         "founders": list(config.founders),

@@ -38,6 +38,7 @@ class Applier:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._directory = cluster.directory
+        self._peers = cluster.peers
         self._replication = cluster.replication
         self._service = service
         self._lease = cluster.lease
@@ -76,6 +77,7 @@ class Applier:
             self._scheduler.slice.record(started_at, "a metadata command")
 
     def on_metadata_applied(self) -> None:
+        self._peers.raise_format(self._metadata.state.format)  # An older cluster.json may have been restored.
         self._lease.applied()
         self._broker.requests.resume()
 

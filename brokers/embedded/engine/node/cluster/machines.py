@@ -7,12 +7,11 @@ cluster to each other, over a connection on which neither knows the other's cert
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import secrets
 import time
 from collections.abc import Set
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from brokers.embedded.engine import resolver
@@ -48,7 +47,7 @@ from brokers.embedded.engine.node.cluster.admissions import (
     replaced_nodes,
 )
 from brokers.embedded.engine.node.cluster.discovery import record_removals
-from brokers.embedded.engine.node.cluster.peers import JSON
+from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
 from brokers.embedded.engine.node.cluster.rpc import Api, Committer, parse_report_time
 from brokers.embedded.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 from brokers.embedded.engine.node_names import name_for_host, numbered_name
@@ -67,10 +66,6 @@ FIRST_CONNECTION_TIMEOUT_S: Final = 20.0
 """Time for a joined node to start and connect, after which a warning is logged."""
 RETRY_DELAY_S: Final = 10.0
 """Delay before a failed replica placement is retried."""
-MEMBERS_KEY: Final = "members"
-"""Key of the peer message that lists all nodes."""
-REMOVED_KEY: Final = "removed"
-"""Key of the peer message that notifies a node of its removal, before its connection is closed."""
 
 _log = logging.getLogger(__name__)
 
@@ -147,8 +142,7 @@ class Machines(Api):
                     "cannot update cluster.json; after a restart this node may not find all of its peers"
                 )
                 continue
-            for peer in departed & self._peers.connections.keys():
-                self._peers.send(peer, JSON, [json.dumps({REMOVED_KEY: peer}).encode()], JSON)
+            send_notice(self._peers, departed & self._peers.connections.keys(), Notice(is_removed=True))
             self._peers.flush()
             self._peers.set_members(
                 other for other in self._local.config.nodes if other.id != self._local.me.id
@@ -167,22 +161,19 @@ class Machines(Api):
     def send_members(self, peer: int) -> None:
         """Send the list of all nodes to ``peer``."""
         if self._credentials.tls is not None:
-            members = [asdict(other) for other in self._local.config.nodes]
-            self._peers.send(peer, JSON, [json.dumps({MEMBERS_KEY: members}).encode()], JSON)
+            send_notice(self._peers, [peer], Notice(members=self._local.config.nodes))
 
     def on_removed(self) -> None:
         """Stop this node after its removal, so that its clients reconnect elsewhere instead of waiting."""
         self._scheduler.fail(RuntimeError("this node was removed from the cluster; shutting down"))
 
-    def on_members(self, members: list[dict[str, Any]]) -> None:
+    def on_members(self, members: tuple[NodeConfig, ...]) -> None:
         """Add the new nodes in a peer's member list.
 
         A node that joined while this node was down may be the metadata leader by now, so its connection must be
         accepted before the metadata can introduce it.
         """
-        new_nodes = [
-            NodeConfig(**other) for other in members if other["id"] >= self._local.config.next_free_id
-        ]
+        new_nodes = [other for other in members if other.id >= self._local.config.next_free_id]
         if new_nodes:
             self._local.config = replace(self._local.config, nodes=(*self._local.config.nodes, *new_nodes))
             self._peers.set_members(

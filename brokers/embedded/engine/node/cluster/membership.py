@@ -56,6 +56,7 @@ class Memberships:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers
+        self._guard = cluster.guard
         self._replication = cluster.replication
         self._service = service
         self._queues = queues
@@ -200,34 +201,19 @@ class Memberships:
                 self._submit(commands.add_node(node.name, node.addresses, node.id))
                 return
 
-    def _common_format(self) -> int:
-        """Return the newest wire and log format version that all nodes support, or 0 if one is down."""
-        state = self._metadata.state
-        connections = [
-            self._peers.connections.get(other) for other in state.nodes if other != self._local.me.id
-        ]
-        return min(
-            [
-                NEWEST_FORMAT,
-                *(connection.newest_format if connection is not None else 0 for connection in connections),
-            ]
-        )
-
     def _raise_format(self) -> None:
-        """Raise the cluster's wire and log format version once all nodes are connected and support a newer one.
-
-        An absent node may return with an old release.
-        """
-        state = self._metadata.state
-        if not self._replication.multi.is_leader(METADATA_GROUP):
-            return  # Only the metadata leader raises the format.
-        newest = self._common_format()
-        if newest > state.format:
+        """On the metadata leader, raise the cluster's format once all nodes and both sites support it."""
+        state, peers = self._metadata.state, self._peers
+        if state.format >= NEWEST_FORMAT or not self._replication.multi.is_leader(METADATA_GROUP):
+            return
+        # This precedes the command, so that no crash can leave the command in a log without the record.
+        peers.raise_format(self._guard.limit_format(peers.supported_format(state.nodes)))
+        if peers.format > state.format:
             _log.info(
                 "all nodes support format %d; the cluster now uses it, and older releases can no longer join",
-                newest,
+                peers.format,
             )
-            self._submit(commands.raise_format(newest))
+            self._submit(commands.raise_format(peers.format))
 
     def _submit(self, command: commands.Command) -> None:
         self._has_pending_command = True

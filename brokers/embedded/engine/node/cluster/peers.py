@@ -40,11 +40,13 @@ RAFT, QUEUE, JSON, REPLY, LEASE, DELIVERY, ALIVE, WINDOW_ACK, COMMAND, RELAY = r
 """The channels of a connection.
 
 RAFT: consensus. QUEUE: messages to queue leaders. JSON: infrequent messages. REPLY: direct replies. LEASE:
-topology leases and barriers. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position.
-TAKEN: flow control acknowledgements. COMMAND: commands for the metadata leader. RELAY: tunnels (``relay``).
+topology leases and barriers. DELIVERY: messages from queue leaders. ALIVE: heartbeats with the synced log position
+and the format. WINDOW_ACK: flow control acknowledgements. COMMAND: commands for the metadata leader.
+RELAY: tunnels (``relay``).
 """
 
 OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cluster's format; upgrade it"
+OUTDATED_NODE_ERROR: Final = "this node's release is too old for the cluster's format; upgrade this node"
 MAX_CHANNEL_BACKLOG_BYTES = 8 << 20
 """Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
 REDIAL_INTERVAL_S: Final = 0.1
@@ -72,7 +74,7 @@ Counting ticks lets a node that was paused itself read its sockets first.
 """
 
 _WINDOW_ACK_FRAME: Final = Struct(">Q")
-_POSITION_FRAME: Final = Struct(">QQ")
+_HEARTBEAT_FRAME: Final = Struct(">QQH")
 _log = logging.getLogger(__name__)
 
 
@@ -166,7 +168,12 @@ class PeerConnection(asyncio.Protocol):
         if channel == WINDOW_ACK:
             self.outbox.on_ack(*_WINDOW_ACK_FRAME.unpack(frame))
         elif channel == ALIVE:
-            self._peers.record_position(self.node, self.boot, _POSITION_FRAME.unpack(frame))
+            segment, size, format_ = _HEARTBEAT_FRAME.unpack(frame)
+            self._peers.record_position(self.node, self.boot, (segment, size))
+            try:
+                self._peers.raise_format(format_)
+            except OSError as error:
+                raise ValueError(f"cannot record format {format_} in cluster.json: {error}") from error
         elif channel == RELAY:
             self._peers.relay.receive(self.node, frame + rest)
         else:
@@ -276,7 +283,8 @@ class PeerHandler(Protocol):
 class Peers:
     """All peer connections of a node. The callbacks run on the node's event loop.
 
-    ``synced()`` returns the synced position of this node's log, and ``format_()`` the cluster's format.
+    ``synced()`` returns the synced position of this node's log. ``format_`` is the format in cluster.json,
+    and ``record_format`` raises it there.
     ``on_peer_record(node, boot, position)`` receives a connecting peer's record of this node's log.
     """
 
@@ -292,9 +300,10 @@ class Peers:
         sync_marker: SyncMarker,
         clock: SteadyClock,
         synced: Callable[[], Position],
-        format_: Callable[[], int],
+        format_: int,
         tls: machine_keys.TlsContexts | None = None,
         *,
+        record_format: Callable[[int], None],
         on_peer_record: Callable[[int, int, Position], None],
         scale_buffer: Callable[[int], int] = int,
     ) -> None:
@@ -306,7 +315,11 @@ class Peers:
         self._sync_marker = sync_marker
         self._clock = clock
         self._synced = synced
-        self._format = format_
+        self.format = format_
+        """The format in which this node may send and store data. See ``raise_format``."""
+        self.is_upgrading = format_ < NEWEST_FORMAT
+        """True while this release has messages and entries that it must not use yet."""
+        self._record_format = record_format
         self._tls = tls
         self._on_peer_record = on_peer_record
         self.connections: dict[int, PeerConnection] = {}
@@ -326,6 +339,34 @@ class Peers:
         That proves nothing for another machine, where a firewall can have the same effect.
         """
         self._probes: dict[int, asyncio.Task[None]] = {}
+
+    def raise_format(self, format_: int) -> None:
+        """Start to use ``format_`` if it is newer. Raise ``ValueError`` if this release does not support it.
+
+        The node records the format on disk first, and then sends it to its peers ahead of all other data. They do
+        the same before they read on. So no log receives data of a format that its cluster.json does not name.
+        """
+        if format_ <= self.format:
+            return
+        if format_ > NEWEST_FORMAT:
+            raise ValueError(OUTDATED_NODE_ERROR)
+        self._record_format(format_)
+        self.format, self.is_upgrading = format_, format_ < NEWEST_FORMAT
+        for connection in list(self.connections.values()):
+            if connection.newest_format < format_:
+                connection.fail(OUTDATED_PEER_ERROR)
+            elif not connection.closed:
+                self._send_heartbeat(connection)
+                connection.flush()
+
+    def supported_format(self, nodes: Iterable[int]) -> int:
+        """Return the newest format that all ``nodes`` support. An absent one may return with an older release."""
+        formats = [
+            self.connections[node].newest_format if node in self.connections else self.format
+            for node in nodes
+            if node != self._me.id
+        ]
+        return min([NEWEST_FORMAT, *formats])
 
     def seconds_since_contact(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a connection."""
@@ -356,7 +397,7 @@ class Peers:
             "host": self._me.host,
             "boot": self._boot,
             "cluster": self._cluster,
-            "format": self._format(),
+            "format": self.format,
             "newest": NEWEST_FORMAT,
             "time": [self._clock.now(), self._clock.in_use],
             "logs": {str(node): [boot, *position] for node, boot, position in records if boot},
@@ -385,10 +426,10 @@ class Peers:
             return (
                 f"the peer's handshake lacks a valid node ID, boot ID or data format version: {hello!r:.200}"
             )
-        if hello["newest"] < self._format():
+        if hello["newest"] < self.format:
             return OUTDATED_PEER_ERROR
         if hello["format"] > NEWEST_FORMAT:
-            return "this node's release is too old for the cluster's format; upgrade this node"
+            return OUTDATED_NODE_ERROR
         if problem := self.address_problem(hello, expected):
             return problem
         node_id = hello["id"]
@@ -610,7 +651,7 @@ class Peers:
             )
         else:
             _log.info("connected to node %s", connection.node)
-        self._send_heartbeat(connection)
+        self._send_heartbeat(connection)  # The first frame, because it has the format.
         self.handler.on_peer_up(connection.node, boot)
 
     def on_connection_closed(self, connection: PeerConnection) -> None:
@@ -665,15 +706,12 @@ class Peers:
             if connection.silent_ticks > CONNECTION_TIMEOUT_TICKS:
                 connection.fail("heartbeat timeout")
                 connection.transport.abort()
-            # The peer was accepted before this node learned of the new format.
-            elif connection.newest_format < self._format():
-                connection.fail(OUTDATED_PEER_ERROR)
             elif not self._ticks % HEARTBEAT_TICKS:
                 self._send_heartbeat(connection)
                 connection.outbox.shrink_window()
 
     def _send_heartbeat(self, connection: PeerConnection) -> None:
-        connection.outbox.put(ALIVE, (_POSITION_FRAME.pack(*self._synced()),))
+        connection.outbox.put(ALIVE, (_HEARTBEAT_FRAME.pack(*self._synced(), self.format),))
         self._dirty[connection] = None
 
     def flush(self) -> None:

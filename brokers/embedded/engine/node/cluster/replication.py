@@ -14,7 +14,10 @@ from pathlib import Path
 from random import Random
 from typing import Final, Protocol
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.core.formats import check_format
 from brokers.embedded.engine.core.pacing import STEP_S
+from brokers.embedded.engine.core.queue.entries import check_entry_format
 from brokers.embedded.engine.core.raft.codec import decode, encode
 from brokers.embedded.engine.core.raft.messages import (
     ORDERED_MESSAGES,
@@ -75,6 +78,7 @@ class Replication:
     """The write-ahead log and the Raft groups of a node.
 
     ``wake`` schedules an iteration of the node's loop. ``peer_ids`` are the other nodes of the cluster.
+    ``format_()`` returns the cluster format that new entries may have.
     """
 
     def __init__(
@@ -88,9 +92,12 @@ class Replication:
         wake: Callable[[], None],
         on_failure: Callable[[Exception], None],
         peer_ids: Collection[int],
+        format_: Callable[[], int] = lambda: NEWEST_FORMAT,
         scale_buffer: Callable[[int], int] = int,
     ) -> None:
         self._loop = loop
+        self._format = format_
+        self._is_upgrading = True
         self._me = me
         self._boot = boot
         self._sync_marker = sync_marker
@@ -176,7 +183,13 @@ class Replication:
             self._wake()
 
     def propose(self, group: int, payload: bytes) -> tuple[int, int] | None:
-        """Return the (index, term) of the new entry, or None if this node does not lead ``group``."""
+        """Return the (index, term) of the new entry, or None if this node does not lead ``group``.
+
+        Raise ``FormatTooOld`` for a queue entry that the cluster's format does not allow.
+        """
+        if self._is_upgrading and group != METADATA_GROUP:
+            check_entry_format(payload, format_ := self._format())
+            self._is_upgrading = format_ < NEWEST_FORMAT
         proposal = self.multi.propose(group, payload)
         if proposal is not None and group not in self._timed_proposals:
             # The event loop's clock counts whole milliseconds, and a commit can take less.
@@ -417,6 +430,8 @@ class Replication:
             self.log.append(ready.records, ready.token, defer_write=True)
             self.has_unwritten_records = True
         for peer, message in ready.messages:
+            if peers.is_upgrading:
+                check_format(message, peers.format)
             lane = message.group if isinstance(message, ORDERED_MESSAGES) else None
             peers.send(peer, RAFT, encode(message), lane)
         for change in ready.role_changes:

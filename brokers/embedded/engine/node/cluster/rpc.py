@@ -25,6 +25,7 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.formats import FormatTooOld
 from brokers.embedded.engine.core.metadata.commands import Command, performed_by
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.site_pair import TransitionRefused
@@ -96,6 +97,11 @@ class RpcDispatcher:
 
     async def call(self, method: str, params: Params) -> object:
         """Execute a control API method on this node. See ``control.server.ControlApi``."""
+        if protocol.REQUIRED_FORMAT in params:
+            required = validate(params[protocol.REQUIRED_FORMAT], int, protocol.REQUIRED_FORMAT)
+            if required > self._peers.format:
+                refusal = FormatTooOld(f"this use of {method!r:.80}", required, self._peers.format)
+                raise ControlError(protocol.VERSION_MISMATCH, str(refusal))
         handler = self.methods.get(method)
         if handler is None:
             available = ", ".join(sorted(self.methods))
@@ -120,6 +126,8 @@ class RpcDispatcher:
             return await handler(params)
         except AmqpError as error:
             raise to_control_error(error, protocol.BAD_PARAMS) from error
+        except FormatTooOld as error:
+            raise ControlError(protocol.VERSION_MISMATCH, str(error)) from error
         except (UnreadableRecord, TransitionRefused) as error:
             raise protocol.conflict(str(error)) from error
         finally:

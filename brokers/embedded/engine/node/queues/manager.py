@@ -21,6 +21,7 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.accounting import UNLIMITED
 from brokers.embedded.engine.core.amqp.limits import LARGE_BYTES
 from brokers.embedded.engine.core.client import ClientConsumer
+from brokers.embedded.engine.core.formats import check_format
 from brokers.embedded.engine.core.histograms import Measurements
 from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
@@ -308,6 +309,8 @@ class Queues:
         Order is preserved per queue.
         """
         if node != self._me:
+            if self._peers.is_upgrading:
+                check_format(message, self._peers.format)
             channel = QUEUE if type(message) in _LEADER_MESSAGES else DELIVERY
             self._peers.send(node, channel, encode(message), message.group)
             return

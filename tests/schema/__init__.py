@@ -1,0 +1,1 @@
+"""Describes everything that is stored or sent to another process, and checks its changes. See docs/formats.md."""

@@ -1,0 +1,119 @@
+"""The parts of the product from which the schema is generated."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from brokers.backup_storage.archive.manifest import ArchiveHead, ArchiveSegment
+from brokers.backup_storage.archive.queue_index import ArchivedLogs
+from brokers.backup_storage.manifest import Manifest
+from brokers.embedded.engine.config import ClusterFile
+from brokers.embedded.engine.control.api import ClusterStatus
+from brokers.embedded.engine.control.discovery import MachineState
+from brokers.embedded.engine.core.metadata.changes.mqtt import AnySessionChange
+from brokers.embedded.engine.core.metadata.mqtt import Session, Will
+from brokers.embedded.engine.core.queue.gate_record import GateRecord
+from brokers.embedded.engine.core.queue.standby_entries import Cursor, Promotion
+from brokers.embedded.engine.core.queue.term_history import TermStart
+from brokers.embedded.engine.credentials import Rotation
+from brokers.embedded.engine.log_files import RunRecord
+
+RELEASED_FORMAT: Final = 0
+"""The newest format of the last release, or 0 before the first. Nothing up to this format can change."""
+
+ROOT_TYPES: Final[tuple[object, ...]] = (
+    # The metadata
+    AnySessionChange,
+    Session,
+    Will,
+    # Control API results that are declared as ``Row``
+    ClusterStatus,
+    # Queue entries and snapshots
+    GateRecord,
+    Cursor,
+    Promotion,
+    TermStart,
+    # State files
+    ClusterFile,
+    MachineState,
+    Rotation,
+    RunRecord,
+    # Backups and archives
+    Manifest,
+    ArchiveHead,
+    ArchiveSegment,
+    ArchivedLogs,
+)
+"""The types, or unions of types, that are encoded as a whole.
+
+Classes with ``SINCE_FORMAT``, the results of control commands and the rows in ``control`` need no entry.
+"""
+
+RENAMED: Final[dict[str, str]] = {}
+"""The new name of each released module or type that has moved. Remove an entry after regenerating the schema."""
+
+PACKAGES: Final = (
+    "brokers/backup_storage",
+    "brokers/embedded/archiver",
+    "brokers/embedded/engine",
+    "brokers/embedded/supervisor",
+)
+
+JSON_BUILDERS: Final = {
+    "backup_storage.archive.base_snapshots": ("BaseSnapshotWriter",),
+    "backup_storage.signing": ("sign_document",),
+    "control.auth": ("Challenge", "ClientHandshake", "ServerHandshake"),
+    "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
+    "core.queue.state": ("QueueState.dump",),
+    "node.cluster.admissions": ("",),
+    "node.cluster.peers": ("Peers.hello",),
+    "node.cluster.rpc": ("RpcDispatcher.forward", "RpcDispatcher._handle_call"),
+}
+"""The functions and classes that build JSON objects by hand, by module. Their keys are part of the schema."""
+
+CONSTANT_MODULES: Final = (
+    "backup_storage.archive.manifest",
+    "backup_storage.manifest",
+    "core.messages.formats",
+    "core.queue.state",
+    "core.raft.messages",
+    "core.raft.records",
+)
+"""The modules whose numbers are kinds, flags or versions, in addition to all modules that import ``struct``."""
+
+DESCRIBED_ENCODERS: Final = (
+    "archiver.writer",
+    "backup_storage.archive.manifest_writer",
+    "config",
+    "core.metadata",
+    "core.peer_messages",
+    "core.queue.gate_record",
+    "credentials",
+    "node.cluster.notices",
+    "supervisor.applicant",
+    "supervisor.attach",
+    "supervisor.node_exits",
+)
+"""The other modules and packages that call an encoder. The schema has their types."""
+
+OUTSIDE_THE_SCHEMA: Final = {
+    "a protocol of clients": (
+        "core.amqp",
+        "core.messages.dead_lettering",
+        "core.mqtt",
+        "core.proxy_protocol",
+        "core.stomp",
+    ),
+    "RabbitMQ's JSON": ("core.links.definitions", "core.messages.table_values"),
+    "text for users": ("control.celery_tasks", "control.definitions", "json_log", "supervisor.logs"),
+    "only compared or hashed": (
+        "control.dead_letter_causes",
+        "core.messages.search",
+        "node.cluster.provisioning",
+        "node.queues.scrub",
+    ),
+    "a view of a described value": ("core.queue.group_index", "node.cluster.locator"),
+    "read by the same release": ("supervisor.fork_server", "supervisor.home"),
+    "a hint that expires": ("node.cluster.discovery", "node.disk_scan"),
+}
+"""The modules and packages that call an encoder or define a ``Struct``, by the reason for omitting them."""
