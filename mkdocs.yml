@@ -127,6 +127,7 @@ nav:
       - developing-pages.md
       - broker.md
       - control-api.md
+      - formats.md
       - documentation.md
       - releasing.md
       - decisions.md

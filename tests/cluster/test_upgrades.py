@@ -12,7 +12,7 @@ import pytest
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.types import ClusterUpdate
-from brokers.embedded.engine import __version__
+from brokers.embedded.engine import __version__, config
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.supervisor.child import PROJECT_ROOT
@@ -87,6 +87,8 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
         cluster.wait_for(lambda: cluster.has_logged("refused the new message"), "the new message is refused")
         assert ClusterConfig.load(cluster.config.home).format == NEWEST_FORMAT
         cluster.upgrade(PROJECT_ROOT, version=__version__)
+        # The console stays on this release. It shares the nodes' home, which it would refuse.
+        monkeypatch.setattr(config, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
         cluster.upgrade(next_release)
         confirmed = traffic.confirmed()
         cluster.wait_for(lambda: traffic.confirmed() > confirmed, "messages are confirmed after the upgrade")

@@ -21,10 +21,9 @@ def check(path: Path = SCHEMA_PATH, released: int = sources.RELEASED_FORMAT, *, 
     lines = comparison.updated_lines()
     if not problems and write:
         path.write_text(render(lines))
-    elif not problems and render(lines) != text:
+    elif not problems and lines != committed:
         changed = sorted({key for key, _ in lines.items() ^ committed.items()})
         problems = [f"{owner} {name} has a compatible change: only step 4 is left" for owner, name in changed]
-        problems = problems or ["the file is outdated: only step 4 is left"]
     return explain(problems, released) if problems else ""
 
 

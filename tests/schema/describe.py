@@ -179,6 +179,12 @@ class TypeDescriber:
         names = getattr(cls, "__struct_encode_fields__", [field.name for field in fields])
         can_omit = bool(config and config.omit_defaults and not is_positional)
         for position, (name, field) in enumerate(zip(names, fields, strict=True)):
+            if (
+                cls is not api.Command
+                and issubclass(cls, api.Command)
+                and name in api.Command.__struct_fields__
+            ):
+                continue
             key, field_since = (owner, name), max(since, field.since_format)
             self.schema[key] = Item("")  # The field precedes its values.
             shape = self._describe(field.annotation, key, field_since, is_informational or is_result)

@@ -26,7 +26,7 @@ ROOT_TYPES: Final[tuple[object, ...]] = (
     AnySessionChange,
     Session,
     Will,
-    # Control API results that are declared as ``Row``
+    # The base of several control API results
     ClusterStatus,
     # Queue entries and snapshots
     GateRecord,
