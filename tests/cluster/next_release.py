@@ -23,12 +23,12 @@ NOTE = max(SINCE_FORMATS) + 1
 SINCE_FORMATS[NOTE] = NEWEST_FORMAT
 """,
     "core/queue/state.py": """
-def _apply(self, index, payload, apply=QueueState.apply):
+def _apply(self, index, payload, apply=QueueState._apply_change):
     if payload[0] == entries.NOTE:
         _log_once("applied the new entry")
         payload = entries.encode_watermark(0)
     return apply(self, index, payload)
-QueueState.apply = _apply
+QueueState._apply_change = _apply
 """,
     "core/queue_protocol/messages.py": """
 class Note(PeerMessage, frozen=True, tag=127):

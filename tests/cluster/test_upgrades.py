@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import replace
 from functools import partial
@@ -15,6 +16,7 @@ from brokers.adapters.types import ClusterUpdate
 from brokers.embedded.engine import __version__, config
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control import api
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.nodes.operations import upgrade
 from brokers.framework.operations.base import Job
@@ -27,12 +29,20 @@ from tests.cluster.traffic import Traffic
 class MixedVersionCluster(Cluster):
     """A cluster in which each node can run a different version."""
 
-    def __init__(self, home: Path) -> None:
-        super().__init__(home)
+    def __init__(self, home: Path, nodes: int = 3) -> None:
+        super().__init__(home, nodes)
         self.source = dict.fromkeys(self.names, PROJECT_ROOT)
 
     def source_of(self, name: str) -> Path:
         return self.source[name]
+
+    def recorded_format(self) -> object:
+        return json.loads(ClusterConfig.path(self.config.home).read_text())["format"]
+
+    def restart_from(self, source: Path, name: str = "node1") -> None:
+        self.terminate(name)
+        self.source[name] = source
+        self.start_node(name)
 
     def has_logged(self, text: str) -> bool:
         return any(text.encode() in self.log_path(name).read_bytes() for name in self.names)
@@ -52,9 +62,7 @@ class MixedVersionCluster(Cluster):
                 break
             stop_prompt = re.match(r"On (\w+), stop", step.note)
             if stop_prompt is not None and self.source[stop_prompt[1]] != source:
-                self.terminate(stop_prompt[1])
-                self.source[stop_prompt[1]] = source
-                self.start_node(stop_prompt[1])
+                self.restart_from(source, stop_prompt[1])
         self.wait_until_complete()
 
 
@@ -66,9 +74,9 @@ class NodePerMachineAdapter(EmbeddedCluster):
         return replace(snapshot, nodes=[replace(node, host=node.name) for node in snapshot.nodes])
 
 
-@pytest.fixture
-def next_release(tmp_path: Path) -> Path:
-    return create_next_release(tmp_path / "next")
+@pytest.fixture(scope="module")
+def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return create_next_release(tmp_path_factory.mktemp("next"))
 
 
 def test_upgrade_loses_nothing_and_can_be_rolled_back(
@@ -85,7 +93,7 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
         traffic.consume(ports[1:])
         cluster.upgrade(next_release, machines=1)
         cluster.wait_for(lambda: cluster.has_logged("refused the new message"), "the new message is refused")
-        assert ClusterConfig.load(cluster.config.home).format == NEWEST_FORMAT
+        assert cluster.recorded_format() == NEWEST_FORMAT
         cluster.upgrade(PROJECT_ROOT, version=__version__)
         # The console stays on this release. It shares the nodes' home, which it would refuse.
         monkeypatch.setattr(config, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
@@ -98,8 +106,37 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
         traffic.finish().check()
 
         # Rollback is no longer possible, and the old version reports that.
-        cluster.terminate("node1")
-        cluster.source["node1"] = PROJECT_ROOT
-        cluster.start_node("node1")
+        cluster.restart_from(PROJECT_ROOT)
         error = f"has format {NEWEST_FORMAT + 1}"
         cluster.wait_for(lambda: error in cluster.log_tails(), "the old version is rejected")
+
+
+def test_sites_replicate_between_two_releases_and_raise_their_formats_together(
+    tmp_path: Path, next_release: Path
+) -> None:
+    def wait_until_promotable(primary: Cluster) -> None:
+        primary.wait_for(
+            lambda: primary.control.send(api.StandbyStatus()).promotable, "the standby is in sync"
+        )
+
+    with (
+        MixedVersionCluster(tmp_path / "a", 1).start() as first,
+        MixedVersionCluster(tmp_path / "b", 1).start() as second,
+    ):
+        RawClient(first.node("node1").amqp).declare("orders")
+        second.control.send(api.StandbyFollow(first.control.send(api.StandbyInvite())["invitation"]))
+        first.restart_from(next_release)
+        wait_until_promotable(first)
+        first.control.send(api.StandbySwitchover(first.control.send(api.StandbyStatus()).epoch))
+        second.wait_for(
+            lambda: second.control.send(api.StandbyStatus()).is_active, "the old release is the primary"
+        )
+        wait_until_promotable(second)
+        assert first.has_logged("refused the new entry")
+        assert first.recorded_format() == second.recorded_format() == NEWEST_FORMAT
+
+        second.restart_from(next_release)
+        for site in (first, second):
+            site.wait_for(partial(site.has_logged, "applied the new entry"), "the site uses the new format")
+            assert site.recorded_format() == NEWEST_FORMAT + 1
+        wait_until_promotable(second)

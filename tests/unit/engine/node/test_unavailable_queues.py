@@ -161,6 +161,6 @@ def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
         view.refresh()
         queues.lift_damage_fence(group)
         view._send_report([])
-        assert send.call_args.args[0]["node"]["fenced"] == {}
+        assert send.call_args.args[0].node["fenced"] == {}
 
     run(scenario)
