@@ -56,12 +56,13 @@ class ClusterAssembly:
             self.sync_marker,
             wake=scheduler.wake,
             on_failure=partial(_on_log_failure, scheduler),
+            format_=lambda: peers.format,
             peer_ids=[node.id for node in local.config.nodes if node.id != me.id],
             scale_buffer=memory.scale_buffer,
         )
         memory.add_cache(replication.log.resize_caches)
         scheduler.add_work_source(lambda: replication.has_work or replication.has_unwritten_records)
-        peers = Peers(
+        peers: Peers = Peers(
             me,
             local.boot,
             local.config.cluster_id,
@@ -69,8 +70,9 @@ class ClusterAssembly:
             self.sync_marker,
             clock,
             replication.reportable_position,
-            lambda: metadata.state.format,
+            local.config.format,
             credentials.tls,
+            record_format=local.config.record_format,
             on_peer_record=replication.check_peer_record,
             scale_buffer=memory.scale_buffer,
         )
