@@ -110,6 +110,7 @@ nav:
       - metrics-reference.md
       - limits.md
       - compatibility.md
+      - stability.md
       - backup-format.md
       - changelog.md
   - Concepts:

@@ -183,9 +183,10 @@ def generate_settings(section: type[Section]) -> Iterator[str]:
             case ast.Expr(ast.Constant(str(docstring))):
                 description = docstring
             case ast.Assign([ast.Name(name)]):
-                accepted = VARIABLES[name].kind.accepted
-                rows.append((f"`{name}`", _format_default(name) or "none", accepted, description))
-    yield from _table(("Variable", "Default", "Value", "Description"), reversed(rows))
+                variable, default = VARIABLES[name], _format_default(name) or "none"
+                status = "**internal**" if variable.is_internal else "supported"
+                rows.append((f"`{name}`", status, default, variable.kind.accepted, description))
+    yield from _table(("Variable", "Status", "Default", "Value", "Description"), reversed(rows))
 
 
 def _format_default(name: str) -> str:

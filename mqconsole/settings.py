@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
@@ -242,7 +241,6 @@ PASSWORD_RESET_TIMEOUT = 3600  # the lifetime of a one-time password link
 
 # See mqconsole.accounts.throttle.
 MQ_LOGIN_FAILURES = env.MQ_LOGIN_FAILURES
-MQ_LOGIN_PAUSE = timedelta(minutes=env.MQ_LOGIN_PAUSE)
 DEVICE_COOKIE_NAME = f"{_host_cookie}-device" if MQ_HTTPS else "device"
 # allauth's own limit on wrong codes is counted per process, and a success resets it for the whole address.
 ACCOUNT_RATE_LIMITS = {"login_failed": None}

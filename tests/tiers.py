@@ -26,6 +26,7 @@ FOLDER_TIERS: Final = {
     "browser": INTEGRATION,
     "cluster": INTEGRATION,
     "isolation": INTEGRATION,
+    "upgrade": FAST,
     "smoke": FAST,
     "sim": FAST,
     "console": FAST,

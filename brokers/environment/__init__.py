@@ -85,7 +85,7 @@ class Broker(Section):
     """The number of machines behind the one DNS name in `MQ_PEERS`"""
     MQ_JOIN_SECRET_FILE = Variable(PATH, "")
     """File with the [join secret](cluster-formation.md#protect-and-change-the-join-secret)"""
-    MQ_REJOIN_DELAY = Variable(integer(0, MAX_REJOIN_DELAY_S), 120)
+    MQ_REJOIN_DELAY = Variable(integer(0, MAX_REJOIN_DELAY_S), 120, is_internal=True)
     """Seconds after its [removal](cluster-formation.md#remove-machines) until this machine may join again"""
     MQ_ZONE = Variable(_ZONE, None, keeps_empty=True)
     """This machine's [zone](machines.md#zones). Replicas are spread across zones. An empty value clears it."""
@@ -116,12 +116,12 @@ class Broker(Section):
     # all connections within 10 s of a partition.
     MQ_ISOLATION_TIMEOUT = Variable(integer(3), 9)
     """Seconds [without a majority](partitions.md) after which a node closes its client connections"""
-    MQ_RESERVED_MEMORY = Variable(integer(0), 0)
+    MQ_RESERVED_MEMORY = Variable(integer(0), 0, is_internal=True)
     """Bytes that other processes need. A [container](containers.md#limit-the-memory) with the console sets it.
     Lowers the default watermark to 70% of the remaining memory, but not below 0.25."""
     MQ_CONSOLE_MODE = Variable(choice("processes", "threads", "off"), "processes")
     """Console layout for `mqconsole run`. A container chooses [by its memory](containers.md#limit-the-memory)."""
-    MQ_CONTAINER = Variable(types.ValueType("yes", lambda text: text == "yes"), False)
+    MQ_CONTAINER = Variable(types.ValueType("yes", lambda text: text == "yes"), False, is_internal=True)
     """Set by the image, to apply [its defaults](containers.md#configure-the-broker)"""
     MQ_TOTAL_MEMORY = Variable(integer(1), None, "the machine's or container's memory")
     """Bytes of memory that the relative limits refer to"""
@@ -137,7 +137,7 @@ class Broker(Section):
     """The free disk space limit as a multiple of the total memory, if `MQ_DISK_FREE_LIMIT` is unset"""
     MQ_DISK_SCAN_INTERVAL = Variable(integer(0), 86_400)
     """Seconds between the [scans](disk-damage.md) that verify a node's log. With 0, they run only on request."""
-    MQ_BALANCE_AFTER = Variable(integer(0), 30)
+    MQ_BALANCE_AFTER = Variable(integer(0), 30, is_internal=True)
     """Seconds that a node must be reachable before leaders are rebalanced to it"""
 
 
@@ -163,7 +163,7 @@ class Users(Section):
 class Files(Section):
     MQ_CONFIG_DIR = Variable(PATH, "", "MQ_HOME")
     """Directory with `rabbitmq.conf` and `conf.d`, such as `/etc/rabbitmq`"""
-    MQ_CONFIG_APPLIED = Variable(types.WORDS, None, "set automatically", keeps_empty=True)
+    MQ_CONFIG_APPLIED = Variable(types.WORDS, None, "set automatically", keeps_empty=True, is_internal=True)
     """The variables that were derived from those files. Child processes do not read the files again."""
     MQ_DEFINITIONS = Variable(PATH, "")
     """File or directory with definitions to [import at startup](rabbitmq-conf.md#import-definitions-at-startup)"""
@@ -232,8 +232,6 @@ class Mqtt(Section):
     """Max bytes that are queued for one session or shared subscription, unless a policy sets `max-length-bytes`"""
     MQ_MQTT_MAX_USER_BYTES = Variable(integer(1, 1 << 60), 1 << 30)
     """Max bytes of one user in each replicated session queue, and in the retained messages"""
-    MQ_MQTT_MAX_KEEPALIVE = Variable(integer(0, 65_535), 0)
-    """Max keep alive in seconds of MQTT 5 clients; 0 accepts any value"""
     MQ_MQTT_TOPIC_ALIAS_MAXIMUM = Variable(integer(0, 65_535), 16)
     """Max topic aliases per connection and direction"""
     MQ_ANONYMOUS_USER = Variable(TEXT, "guest")
@@ -359,7 +357,7 @@ class Console(Section):
     """Target directory of `mqconsole collectstatic`"""
     MQ_CELERY_BROKER = Variable(TEXT, None, "the embedded cluster", is_secret=True)
     """Broker URL for background tasks. Use a [dedicated vhost](access.md#the-reserved-virtual-host-amqconsole)."""
-    MQ_DEBUG = Variable(BOOLEAN, False)
+    MQ_DEBUG = Variable(BOOLEAN, False, is_internal=True)
     """Django's debug mode. Never enable it in production."""
 
 
@@ -370,9 +368,7 @@ class Authentication(Section):
     """Roles that require two-factor authentication"""
     MQ_LOGIN_FAILURES = Variable(integer(3, 1000), 10)
     """Failed sign-ins per account and IP address before a [lockout](sign-in.md#limits-on-failed-sign-ins)"""
-    MQ_LOGIN_PAUSE = Variable(integer(1, 1440), 15)
-    """Minutes for which a failed sign-in counts"""
-    MQ_PROOF_SECONDS = Variable(integer(10, 3600), 300)
+    MQ_PROOF_SECONDS = Variable(integer(10, 3600), 300, is_internal=True)
     """Seconds after which a destructive operation requires re-authentication"""
     MQ_API_RATE = Variable(integer(1), 600)
     """Max API requests per minute for each token"""
@@ -389,7 +385,7 @@ class Authentication(Section):
     """Claim values and their roles, such as `mq-ops=operator, mq-admins=admin`"""
     MQ_OIDC_SCOPES = Variable(types.WORDS, ())
     """Scopes to request in addition to `openid profile email`"""
-    MQ_OIDC_CHECK_PERIOD = Variable(integer(1, 3600), 10)
+    MQ_OIDC_CHECK_PERIOD = Variable(integer(1, 3600), 10, is_internal=True)
     """Seconds for which the provider's or broker's check of a user is [reused](sign-in.md#single-sign-on-users)"""
     MQ_OIDC_GRACE_PERIOD = Variable(integer(0, 86_400), 900)
     """Further seconds for which a user's sessions and API tokens work when the user cannot be checked"""
@@ -418,7 +414,7 @@ class Backups(Section):
 
 
 class Alerts(Section):
-    MQ_CHECK_PERIOD = Variable(integer(1, 3600), 5)
+    MQ_CHECK_PERIOD = Variable(integer(1, 3600), 5, is_internal=True)
     """Initial interval between rule evaluations in seconds"""
     MQ_HEARTBEAT_URL = Variable(TEXT, "", is_secret=True)
     """URL of a dead man's switch, requested every minute while alerting works"""
@@ -441,7 +437,7 @@ class Telemetry(Section):
     """Also writes the logs of all processes to the standard output of `mqconsole run` or `mqconsole cluster run`"""
     MQ_LOG_FORMAT = Variable(choice("line", "json"), "line")
     """Log format of all processes"""
-    MQ_PROGRAM = Variable(TEXT, "", "set automatically")
+    MQ_PROGRAM = Variable(TEXT, "", "set automatically", is_internal=True)
     """Process name in JSON logs and traces"""
     MQ_METRICS_ALLOWED = Variable(items(types.NETWORK), None, "loopback, without proxies", keeps_empty=True)
     """Networks that may read `/metrics` without a token. An empty value allows none."""

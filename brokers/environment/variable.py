@@ -52,6 +52,7 @@ class Variable(Generic[T, D]):
     """An attribute of a ``Section`` that reads the environment variable of the same name.
 
     ``unset`` describes a default that the reader computes. An empty value counts as unset, unless ``keeps_empty``.
+    A variable is covered by docs/stability.md, unless it ``is_internal``.
     """
 
     def __init__(
@@ -62,9 +63,10 @@ class Variable(Generic[T, D]):
         *,
         is_secret: bool = False,
         keeps_empty: bool = False,
+        is_internal: bool = False,
     ) -> None:
         self.kind, self.default, self.unset = kind, default, unset
-        self.is_secret, self.keeps_empty = is_secret, keeps_empty
+        self.is_secret, self.keeps_empty, self.is_internal = is_secret, keeps_empty, is_internal
 
     def __set_name__(self, owner: type[Section], name: str) -> None:
         self.name = name

@@ -12,7 +12,7 @@ from django.utils import timezone
 from mqconsole.accounts import revalidation
 from mqconsole.accounts.models import FailedAttempt, KnownNetwork, User
 from mqconsole.accounts.sessions import SessionStore
-from mqconsole.accounts.throttle import TRUST_PERIOD
+from mqconsole.accounts.throttle import FAILURE_WINDOW, TRUST_PERIOD
 
 REVALIDATION_TIMEOUT_S: Final = 30
 """One run starts no further check after this time. The next run begins with the users that were left over."""
@@ -38,5 +38,5 @@ def revalidate_single_sign_on_users() -> None:
 def delete_expired_sign_in_records() -> None:
     """Delete expired sessions, failed attempts and known networks."""
     SessionStore.clear_expired()
-    FailedAttempt.objects.filter(at__lte=timezone.now() - settings.MQ_LOGIN_PAUSE).delete()
+    FailedAttempt.objects.filter(at__lte=timezone.now() - FAILURE_WINDOW).delete()
     KnownNetwork.objects.filter(last_used__lte=timezone.now() - TRUST_PERIOD).delete()

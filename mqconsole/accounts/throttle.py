@@ -23,10 +23,12 @@ from django.utils.crypto import salted_hmac
 from mqconsole.accounts.client_ip import client_network
 from mqconsole.accounts.models import FailedAttempt, KnownNetwork, User
 
+FAILURE_WINDOW: Final = timedelta(minutes=15)
+"""Time for which a failed attempt counts."""
 NETWORK_LIMIT_FACTOR: Final = 10
 """The limit for one network, as a multiple of ``MQ_LOGIN_FAILURES``. Many users can share an address."""
 MAX_AUDITED_FAILURES: Final = 1000
-"""The max number of failures that are audited per ``MQ_LOGIN_PAUSE``. Audit events are never deleted."""
+"""The max number of failures that are audited per ``FAILURE_WINDOW``. Audit events are never deleted."""
 TRUST_PERIOD: Final = timedelta(days=90)
 """Time for which a browser and a network stay trusted after a successful sign-in."""
 MINUTE_S: Final = 60
@@ -76,7 +78,7 @@ def _account_key(username: str, user: User | None) -> str:
 
 def _is_blocked(current: FailedAttempt, user: User | None, *, counts_itself: bool = False) -> bool:
     limit: int = settings.MQ_LOGIN_FAILURES
-    recent = FailedAttempt.objects.filter(at__gt=timezone.now() - settings.MQ_LOGIN_PAUSE)
+    recent = FailedAttempt.objects.filter(at__gt=timezone.now() - FAILURE_WINDOW)
     if current.pk is not None and not counts_itself:
         recent = recent.exclude(pk=current.pk)
     of_account = recent.filter(account=current.account)
@@ -96,12 +98,11 @@ def _is_blocked(current: FailedAttempt, user: User | None, *, counts_itself: boo
 
 
 def _report(request: HttpRequest | None, username: str, failure: FailedAttempt, user: User | None) -> None:
-    pause: timedelta = settings.MQ_LOGIN_PAUSE
-    FailedAttempt.objects.filter(at__lte=timezone.now() - pause).delete()
+    FailedAttempt.objects.filter(at__lte=timezone.now() - FAILURE_WINDOW).delete()
     if FailedAttempt.objects.count() <= MAX_AUDITED_FAILURES:
         is_locked = _is_blocked(failure, user, counts_itself=True)
         attempt_failed.send(sender=attempt, request=request, username=username, is_locked=is_locked)
-    elif cache.add("sign-in-failures-suppressed", True, pause.total_seconds()):
+    elif cache.add("sign-in-failures-suppressed", True, FAILURE_WINDOW.total_seconds()):
         failures_suppressed.send(sender=attempt)
 
 

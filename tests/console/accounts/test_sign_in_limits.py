@@ -72,9 +72,9 @@ def test_success_does_not_reset_the_limit_of_an_address(
     assert not can_sign_in(victim.username, PASSWORD, ATTACKER_ADDRESS)
 
 
-def test_failures_expire_and_a_new_password_lifts_the_limit(victim: User, settings: Any) -> None:
+def test_failures_expire_and_a_new_password_lifts_the_limit(victim: User) -> None:
     guess(victim.username, ATTACKER_ADDRESS)
-    FailedAttempt.objects.update(at=F("at") - settings.MQ_LOGIN_PAUSE)
+    FailedAttempt.objects.update(at=F("at") - throttle.FAILURE_WINDOW)
     assert can_sign_in(victim.username, PASSWORD, ATTACKER_ADDRESS)
     guess(victim.username, ATTACKER_ADDRESS)
     victim.set_password("another password")

@@ -42,7 +42,7 @@ class Node:
     def __init__(self) -> None:
         self.cluster, self.broker = Cluster(), Broker()
         self.metadata, self.broker.hold = self.cluster.metadata, True
-        self.settings = MqttSettings("amq.topic", "/", False, ("guest", "guest"), False, 8, 100, 60, 2)
+        self.settings = MqttSettings("amq.topic", "/", False, ("guest", "guest"), False, 8, 100, 2)
         self.broker.exchanges.add("amq.topic")
         self.transient_queue = QUEUE
         self.on_superseded: dict[tuple[str, str], tuple[str, Callable[[], None]]] = {}

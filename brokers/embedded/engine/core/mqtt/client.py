@@ -394,13 +394,6 @@ class MqttFrontEnd:
             properties.append((Property.SESSION_EXPIRY, expiry_s))
         if not request.client_id:
             properties.append((Property.ASSIGNED_CLIENT_ID, self.client_id))
-        if (
-            self.is_v5
-            and settings.max_keep_alive_s
-            and not 0 < request.keep_alive_s <= settings.max_keep_alive_s
-        ):
-            connection.heartbeat = settings.max_keep_alive_s
-            properties.append((Property.SERVER_KEEP_ALIVE, connection.heartbeat))
         encoded = packets.with_length(packets.encode_properties(properties)) if self.is_v5 else b""
         has_flag = is_present and not self._is_v31
         connection.write(encode_packet(packets.CONNACK, bytes((has_flag, Reason.SUCCESS)) + encoded))

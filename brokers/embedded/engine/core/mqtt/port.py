@@ -28,7 +28,6 @@ class MqttSettings:
     has_certificate_login: bool
     prefetch: int
     max_session_expiry_s: int
-    max_keep_alive_s: int
     max_topic_aliases: int
 
 

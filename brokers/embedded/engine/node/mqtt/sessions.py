@@ -82,7 +82,6 @@ class MqttSessions:
             env.MQ_MQTT_CERT_LOGIN,
             env.MQ_MQTT_PREFETCH,
             env.MQ_MQTT_MAX_SESSION_EXPIRY,
-            env.MQ_MQTT_MAX_KEEPALIVE,
             env.MQ_MQTT_TOPIC_ALIAS_MAXIMUM,
         )
         self.metadata = cluster.metadata

@@ -1,0 +1,108 @@
+"""The releases in ``tests/data/releases``. The README in that folder describes their files."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+
+RELEASES_DIR: Final = PROJECT_ROOT / "tests" / "data" / "releases"
+TEST_PASSWORD: Final = "test-data-not-a-secret"
+ENVIRONMENT: Final = {
+    "MQ_SECRET_KEY": "test-data-not-a-secret-key-" + "0" * 32,
+    "MQ_BACKUP_KEY": "test-data-not-a-backup-key",
+    "MQ_MQTT_MAX_SESSION_EXPIRY": str(2**32 - 1),
+}
+"""The settings with which all stored data was written. Never change them."""
+MAX_LITERAL_BYTES: Final = 60
+_SIZE_HEADER: Final = "MQCONSOLE.size"
+
+Manifest = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Release:
+    version: str
+
+    @property
+    def folder(self) -> Path:
+        return RELEASES_DIR / self.version
+
+    @property
+    def commit(self) -> str:
+        """The commit whose code wrote the data. Build it to run this release."""
+        return (self.folder / "commit").read_text(encoding="ascii").strip()
+
+    def read_manifest(self) -> Manifest:
+        manifest: Manifest = json.loads((self.folder / "manifest.json").read_bytes())
+        return manifest
+
+    def write_manifest(self, manifest: Manifest) -> None:
+        """Write one expectation per line."""
+        sections = (
+            f'"{key}": '
+            + (
+                "[\n" + ",\n".join(map(json.dumps, value)) + "\n]"
+                if isinstance(value, list)
+                else json.dumps(value)
+            )
+            for key, value in manifest.items()
+        )
+        (self.folder / "manifest.json").write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="ascii")
+
+    def pack(self, files: dict[str, bytes]) -> None:
+        """Store ``files`` without owners and times, and without the zeros at the end of preallocated files."""
+        with tarfile.open(self.folder / "data.tar.xz", "w:xz") as archive:
+            for name, content in sorted(files.items()):
+                member, written = tarfile.TarInfo(name), content.rstrip(b"\0")
+                member.size, member.pax_headers = len(written), {_SIZE_HEADER: str(len(content))}
+                archive.addfile(member, io.BytesIO(written))
+
+    def unpack(self, target: Path) -> Path:
+        """Create the data directories ``primary`` and ``standby`` in ``target``, and return ``target``."""
+        with tarfile.open(self.folder / "data.tar.xz") as archive:
+            for member in archive:
+                path, content = target / member.name, archive.extractfile(member)
+                assert content is not None
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.touch(0o600)
+                path.write_bytes(content.read())
+                os.truncate(path, int(member.pax_headers[_SIZE_HEADER]))
+        return target
+
+
+def parse_version(version: str) -> tuple[int, ...]:
+    return tuple(map(int, version.split(".")))
+
+
+def list_releases() -> list[Release]:
+    """Return the stored releases, oldest first."""
+    versions = (path.name for path in RELEASES_DIR.iterdir() if path.is_dir())
+    return [Release(version) for version in sorted(versions, key=parse_version)]
+
+
+def describe_body(body: bytes) -> str:
+    """Return a message body as a manifest lists it: short text as it is, anything else as a digest."""
+    is_text = len(body) <= MAX_LITERAL_BYTES and body.isascii()
+    return body.decode() if is_text else f"sha256:{hashlib.sha256(body).hexdigest()}"
+
+
+def restrict(actual: Any, expected: Any) -> Any:
+    """Return ``actual`` without the keys that ``expected`` lacks, at any depth. Later releases may add keys."""
+    if isinstance(actual, dict) and isinstance(expected, dict):
+        return {key: restrict(actual[key], value) for key, value in expected.items() if key in actual}
+    if isinstance(actual, list) and isinstance(expected, list):
+        return [*map(restrict, actual, expected), *actual[len(expected) :]]
+    return actual
+
+
+def assert_matches(actual: Any, expected: Any, subject: object) -> None:
+    found = restrict(actual, expected)
+    assert found == expected, f"{subject} differs from the manifest\nexpected: {expected}\nfound:    {found}"

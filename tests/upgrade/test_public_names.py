@@ -1,0 +1,65 @@
+"""The names that a release has published stay available (docs/stability.md)."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import pytest
+from django.db import connection
+
+from brokers.embedded.engine import RELEASE
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.environment import VARIABLES
+from tests.upgrade.interfaces import list_public_names
+from tests.upgrade.releases import list_releases, parse_version
+
+DEPRECATED: Final[dict[str, str]] = {}
+"""Lines of ``names.txt``, and the release whose changelog announced their removal."""
+DEPRECATION_RELEASES: Final = 2
+"""The number of feature releases in which a deprecated name still works."""
+
+
+def can_be_removed(name: str) -> bool:
+    features = {parse_version(release.version)[:2] for release in list_releases()}
+    return (
+        name in DEPRECATED
+        and sum(v >= parse_version(DEPRECATED[name])[:2] for v in features) >= DEPRECATION_RELEASES
+    )
+
+
+def test_no_published_name_is_removed() -> None:
+    published = {
+        name
+        for release in list_releases()
+        for name in (release.folder / "names.txt").read_text("utf-8").splitlines()
+    }
+    missing = sorted(name for name in published - list_public_names() if not can_be_removed(name))
+    assert not missing, f"restore {missing}, or deprecate them first (see docs/stability.md and DEPRECATED)"
+
+
+@pytest.mark.django_db
+def test_previous_release_can_use_the_migrated_tables() -> None:
+    """Its processes still run during an upgrade. They select its columns, and insert rows without the new ones."""
+    with connection.cursor() as cursor:
+        for table in list_releases()[-1].read_manifest()["tables"]:
+            columns = connection.introspection.get_table_description(cursor, table["name"])
+            removed = set(table["columns"]) - {column.name for column in columns}
+            assert not removed, f"keep {removed} in {table['name']} until a release no longer uses them"
+            required = {column.name for column in columns if not column.null_ok and column.default is None}
+            added = required - set(table["columns"])
+            assert not added, f"give {added} in {table['name']} a db_default, or null=True"
+
+
+def test_current_release_is_stored() -> None:
+    newest = list_releases()[-1]
+    assert parse_version(RELEASE) <= parse_version(newest.version), (
+        f"run python -m tests.upgrade.create {RELEASE}"
+    )
+    assert re.fullmatch(r"[0-9a-f]{40}", newest.commit)
+
+
+def test_policy_lists_the_internal_variables() -> None:
+    page = (PROJECT_ROOT / "docs" / "stability.md").read_text(encoding="utf-8")
+    listed = re.findall(r"MQ_\w+", page.partition("The internal variables are")[2].partition("\n\n")[0])
+    assert set(listed) == {name for name, variable in VARIABLES.items() if variable.is_internal}
