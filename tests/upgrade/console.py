@@ -1,4 +1,4 @@
-"""Fill a console's database, or migrate and check one: ``python -m tests.upgrade.console VERSION`` with ``MQ_HOME``.
+"""Fill a console's database. ``python -m tests.upgrade.console VERSION`` migrates and checks that of ``MQ_HOME``.
 
 The check has its own process, because the test process is bound to the test database and its secret key.
 """

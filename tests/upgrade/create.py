@@ -135,9 +135,11 @@ def write_data(root: Path) -> Manifest:
         manifest["archive"] = {"name": archive.name, "at": archive_everything()}
         kinds = ("pause-queue", "set-archive", "pause-queue", "backup")
         manifest["operations"] = [[kind, "done"] for kind in kinds]
-        time.sleep(2)
+        time.sleep(2)  # A recovery point within this time shows that the standby has everything.
         status = run_standby_command(standby, "status")
-        assert status["promotable"] and status["recovery_point_s"] < 2 and not status["behind"], status
+        assert status["promotable"], status
+        assert not status["behind"], status
+        assert status["recovery_point_s"] < 2, status
         assert set(list_snapshots(primary, "log")) == {False}, "too slow: the second run is in snapshots too"
         primary.kill("node1")
     connections.close_all()

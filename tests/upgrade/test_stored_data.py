@@ -158,7 +158,7 @@ def test_standby_is_promoted(home: Path, manifest: Manifest) -> None:
         broker.check_mqtt(mqtt_port, manifest, has_wills=False)
 
 
-@pytest.mark.integration
+@pytest.mark.extended
 @pytest.mark.parametrize("source", ["backup", "archive"])
 def test_restore_into_a_new_cluster(
     home: Path, manifest: Manifest, source: str, monkeypatch: pytest.MonkeyPatch

@@ -75,7 +75,7 @@ Message = dict[str, Any]
 
 
 class Workload:
-    """The clients of one virtual host. Those that hold messages or wills stay connected until ``clients`` closes."""
+    """The clients of one virtual host. A client with a will stays connected until ``clients`` closes."""
 
     def __init__(
         self, cluster: Cluster, api: httpx.Client, vhost: str, manifest: Manifest, clients: ExitStack
@@ -101,7 +101,7 @@ class Workload:
         self._put(
             f"users/{user}", {"password": TEST_PASSWORD, "tags": ["management"]}, {"tags": ["management"]}
         )
-        self._put(f"permissions/{vhost}/{user}", {"configure": "^$", "write": "^amq", "read": ".*"})
+        self._put(f"permissions/{vhost}/{user}", {"configure": "^mqtt", "write": "^(amq|mqtt)", "read": ".*"})
         topics = {"exchange": "amq.topic", "write": "^sensors", "read": ".*"}
         self._put(f"topic-permissions/{vhost}/{user}", topics, [topics])
         for path, name in ((f"user-limits/{user}", "max-channels"), (f"vhost-limits/{vhost}", "max-queues")):
@@ -258,11 +258,11 @@ class Workload:
         for device in (subscriber, sensor):
             device.client.username_pw_set(user, TEST_PASSWORD)
         with closing(subscriber.connect(port, DECADE_MS // 1000)):
-            subscriber.subscribe("sensors/#", 2)
+            assert subscriber.subscribe("sensors/#", 2) == 2
         sensor.client.will_set("sensors/status", b"offline", 1)
         self._clients.enter_context(closing(sensor.connect(port, DECADE_MS // 1000)))
-        sensor.publish("sensors/door", b"open", 2)
-        sensor.publish("sensors/heat", b"21", 1, retain=True)
+        assert sensor.publish("sensors/door", b"open", 2) == 0
+        assert sensor.publish("sensors/heat", b"21", 1, retain=True) == 0
         self._manifest["mqtt"].append(
             {
                 "user": user,
@@ -304,7 +304,7 @@ class Workload:
         self._manifest["routes"].append({"vhost": self._vhost, **route})
 
     def _expect_queue(self, name: str, messages: Sequence[Message], **details: object) -> None:
-        """Record the unsettled ``messages`` in publishing order. ``deliveries`` lists them if their order differs."""
+        """Record the unsettled ``messages`` in publishing order. ``deliveries`` is what a consumer gets."""
         deliveries = [message["body"] for message in messages]
         self._manifest["queues"].append(
             {"vhost": self._vhost, "name": name, "messages": messages, "deliveries": deliveries, **details}
