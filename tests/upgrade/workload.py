@@ -21,7 +21,7 @@ from tests.upgrade.releases import TEST_PASSWORD, Manifest, describe_body
 DECADE_MS: Final = 10 * 365 * 86_400_000
 """The longest duration that the broker accepts. Nothing in the data expires before it has passed."""
 FULL_ACCESS: Final = {"configure": ".*", "write": ".*", "read": ".*"}
-ALL_PROPERTIES: Final = {
+ALL_PROPERTIES: Final[dict[str, Any]] = {
     "content_type": "text/plain",
     "content_encoding": "utf-8",
     "headers": {"text": "Zoë", "number": 2**40, "flag": True, "list": [1, "a"], "table": {"empty": None}},
