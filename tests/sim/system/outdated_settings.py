@@ -41,7 +41,7 @@ async def run(world: World, scenario: str) -> None:
         world.start(name)
     await world.until(world.is_ready, "all nodes are ready")
     await (await connect("node1")).declare("orders", {})
-    await change("node1", commands.set_policy("/", Policy("limit", ".*", definition={"max-length": 5})))
+    await change("node1", commands.SetPolicy("/", Policy("limit", ".*", definition={"max-length": 5})))
     snapshots.METADATA_SNAPSHOT_ENTRIES = 1 << 30
     (leader,) = (name for name, node in world.nodes.items() if any(node.queues.local_leaders()))
     assert all(
@@ -60,7 +60,7 @@ async def run(world: World, scenario: str) -> None:
         withhold_metadata(node.applier)
     elif scenario == "time-slices":
         vars(node.broker.slice)["run"] = lambda action, lane=None, vhost="": withheld.append(action)
-    await change(other, commands.delete_policy("/", "limit"))
+    await change(other, commands.DeletePolicy("/", "limit"))
     await publish(other)
     if scenario == "restart":
         for name in world.names:

@@ -189,7 +189,7 @@ class Link(ABC):
         """Replicate a small JSON object. Raise ``LinkError`` if the link has moved to another node."""
         if checkpoint != self.checkpoint and self.host.find_holder(self.vhost, self.spec.key) is not None:
             boot = self.host.local.boot
-            await self.host.commit(commands.set_link_checkpoint(self.vhost, self.spec.key, checkpoint, boot))
+            await self.host.commit(commands.SetLinkCheckpoint(self.vhost, self.spec.key, checkpoint, boot))
         self.checkpoint = checkpoint
 
     async def call_source(self, method: m.Method) -> None:

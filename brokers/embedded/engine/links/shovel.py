@@ -286,7 +286,7 @@ class Shovel(Link):
             await self._save_progress(source, self._quota if is_prefetch_full else inf)
         parameter = self.spec.parameter
         await self.host.commit(
-            commands.delete_parameter(self.vhost, SHOVEL, parameter.name, parameter.revision)
+            commands.DeleteParameter(self.vhost, SHOVEL, parameter.name, parameter.revision)
         )
 
     async def _save_progress(self, source: Client, max_count: float = inf) -> None:

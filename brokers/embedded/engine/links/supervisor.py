@@ -119,7 +119,7 @@ class LinkSupervisor(LinkHost):
         if not is_mine and any(node.boot == holder for node in live):
             return None
         if spec is None or not can_run:
-            release = commands.assign_link(*key, holder, None if spec is None else 0)
+            release = commands.AssignLink(*key, holder, None if spec is None else 0)
             return self.commit(release) if holder is not None and (is_mine or spec is None) else None
         eligible.sort(key=lambda node: sha256(ascii((key, node)).encode()).digest())
         if is_mine or now - vacant_since >= eligible.index(me) * CLAIM_DELAY_S:
@@ -143,7 +143,7 @@ class LinkSupervisor(LinkHost):
 
     async def _start(self, key: LinkKey, holder: int | None) -> None:
         # Even the holder commits: its earlier claim may have timed out before all nodes knew of it.
-        await self.commit(commands.assign_link(*key, holder, self.local.boot))
+        await self.commit(commands.AssignLink(*key, holder, self.local.boot))
         if (spec := (await self.find_specs()).get(key)) is not None and not self.local.draining:
             self._links[key] = link = spec.link_type(self, spec)
             if (previous := self._stopped.pop(key, None)) is not None:

@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM_SET
 from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
 from brokers.embedded.engine.core.metadata.policies import Policy
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.definitions import permission_rows, topic_permission_rows
 from brokers.embedded.engine.management.parameters import admit, find_author
@@ -56,9 +57,7 @@ class DefinitionsApi(Api, ABC):
                     "the password must not be empty; omit it to create a user without a password"
                 )
             password_hash = self._hash_password(name, password)
-        with as_bad_params():
-            change = commands.set_user(name, password_hash, command.tags, command.limits or None)
-        return await self._create(change)
+        return await self._create(commands.SetUser(name, password_hash, command.tags, command.limits or None))
 
     async def _create(self, change: commands.Command) -> api.Created:
         return {"created": bool((await self._commit(change)).get("created"))}
@@ -71,10 +70,10 @@ class DefinitionsApi(Api, ABC):
         return hash_password(password, secrets.token_bytes(SALT_BYTES))
 
     async def do_set_user_limits(self, command: api.SetUserLimits) -> None:
-        await self._commit(commands.set_user_limits(command.user, command.limits))
+        await self._commit(commands.SetUserLimits(command.user, command.limits))
 
     async def do_delete_user(self, command: api.DeleteUser) -> None:
-        await self._commit(commands.delete_user(command.name))
+        await self._commit(commands.DeleteUser(command.name))
 
     async def do_list_permissions(self, command: api.ListPermissions) -> list[rows.Permission]:
         return [rows.Permission(**row) for row in permission_rows(self._state) if _matches(row, command)]
@@ -83,7 +82,7 @@ class DefinitionsApi(Api, ABC):
         user, vhost = command.user, command.vhost
         is_new = vhost not in self._state.permissions.get(user, {})
         await self._commit(
-            commands.set_permissions(user, vhost, command.configure, command.write, command.read)
+            commands.SetPermissions(user, vhost, Permission(command.configure, command.write, command.read))
         )
         return {"created": is_new}
 
@@ -91,7 +90,7 @@ class DefinitionsApi(Api, ABC):
         user, vhost = command.user, command.vhost
         existed = vhost in self._state.permissions.get(user, {})
         # Commit in any case: this node may not have applied the grant yet.
-        await self._commit(commands.clear_permissions(user, vhost))
+        await self._commit(commands.ClearPermissions(user, vhost))
         return {"existed": existed}
 
     async def do_list_topic_permissions(
@@ -107,14 +106,16 @@ class DefinitionsApi(Api, ABC):
         user, vhost = command.user, command.vhost
         is_new = vhost not in self._state.topic_permissions.get(user, {})
         await self._commit(
-            commands.set_topic_permissions(user, vhost, command.exchange, command.write, command.read)
+            commands.SetTopicPermissions(
+                user, vhost, command.exchange, TopicPermission(command.write, command.read)
+            )
         )
         return {"created": is_new}
 
     async def do_delete_topic_permissions(self, command: api.DeleteTopicPermissions) -> api.Existed:
         user, vhost = command.user, command.vhost
         existed = vhost in self._state.topic_permissions.get(user, {})
-        await self._commit(commands.clear_topic_permissions(user, vhost, command.exchange))
+        await self._commit(commands.ClearTopicPermissions(user, vhost, command.exchange))
         return {"existed": existed}
 
     # -- vhosts ---------------------------------------------------------------------------------------
@@ -122,34 +123,32 @@ class DefinitionsApi(Api, ABC):
     async def do_set_vhost(self, command: api.SetVhost) -> api.Created:
         # Some RabbitMQ releases export "undefined" for a vhost that has no default.
         queue_type = "" if command.default_queue_type == "undefined" else command.default_queue_type
-        with as_bad_params():
-            change = commands.set_vhost(command.name, command.description or "", command.tags, queue_type)
-        return await self._create(change)
+        return await self._create(
+            commands.SetVhost(command.name, command.description or "", command.tags, queue_type)
+        )
 
     async def do_set_tracing(self, command: api.SetTracing) -> None:
-        await self._commit(commands.set_tracing(self._vhost(command.vhost).name, command.on))
+        await self._commit(commands.SetTracing(self._vhost(command.vhost).name, command.on))
 
     async def do_set_deletion_protection(self, command: api.SetDeletionProtection) -> None:
-        await self._commit(commands.set_deletion_protection(self._vhost(command.vhost).name, command.on))
+        await self._commit(commands.SetDeletionProtection(self._vhost(command.vhost).name, command.on))
 
     async def do_delete_vhost(self, command: api.DeleteVhost) -> None:
-        await self._commit(commands.delete_vhost(self._vhost(command.name).name))
+        await self._commit(commands.DeleteVhost(self._vhost(command.name).name))
 
     async def do_set_vhost_limits(self, command: api.SetVhostLimits) -> None:
         vhost = self._vhost(command.vhost)
         merged = {**vhost.limits, **command.limits}
         limits = {name: value for name, value in merged.items() if value is not None}
-        await self._commit(commands.set_vhost_limits(vhost.name, limits))
+        await self._commit(commands.SetVhostLimits(vhost.name, limits))
 
     # -- global parameters ----------------------------------------------------------------------------
 
     async def do_set_global_parameter(self, command: api.SetGlobalParameter) -> api.Created:
-        with as_bad_params():
-            change = commands.set_global_parameter(command.name, command.value)
-        return await self._create(change)
+        return await self._create(commands.SetGlobalParameter(command.name, command.value))
 
     async def do_delete_global_parameter(self, command: api.DeleteGlobalParameter) -> None:
-        await self._commit(commands.delete_global_parameter(command.name))
+        await self._commit(commands.DeleteGlobalParameter(command.name))
 
     # -- runtime parameters ---------------------------------------------------------------------------
 
@@ -164,24 +163,24 @@ class DefinitionsApi(Api, ABC):
 
     async def do_set_parameter(self, command: api.SetParameter) -> api.Created:
         self._vhost(command.vhost)
-        return await self._create(commands.set_parameter(admit(self._state, command)))
+        return await self._create(commands.SetParameter(admit(self._state, command)))
 
     async def do_import_parameter(self, command: api.ImportParameter) -> None:
         self._vhost(command.vhost)
         parameter = assign_imported_owner(self._state, admit(self._state, command), command.owner)
         is_paused = None if command.component == UPSTREAM_SET else command.is_restore or command.paused
-        await self._commit(commands.set_parameter(parameter, is_paused))
+        await self._commit(commands.SetParameter(parameter, is_paused))
 
     async def do_delete_parameter(self, command: api.DeleteParameter) -> None:
-        await self._commit(commands.delete_parameter(command.vhost, command.component, command.name))
+        await self._commit(commands.DeleteParameter(command.vhost, command.component, command.name))
 
     async def do_pause_link(self, command: api.PauseLink) -> None:
         if command.component == UPSTREAM_SET:
             raise bad_params(f"upstream set {command.name!r} cannot be paused; pause its upstreams")
-        await self._commit(commands.pause_link(command.vhost, command.component, command.name, command.on))
+        await self._commit(commands.PauseLink(command.vhost, command.component, command.name, command.on))
 
     async def do_restart_link(self, command: api.RestartLink) -> None:
-        await self._commit(commands.restart_link(command.vhost, command.component, command.name))
+        await self._commit(commands.RestartLink(command.vhost, command.component, command.name))
 
     # -- policies -------------------------------------------------------------------------------------
 
@@ -197,14 +196,14 @@ class DefinitionsApi(Api, ABC):
         vhost = self._vhost(command.vhost)
         check_upstream_use(vhost.parameters, definition, find_author(self._state, command))
         is_new = policy.name not in (vhost.operator_policies if operator else vhost.policies)
-        await self._commit(commands.set_policy(vhost.name, policy, operator))
+        await self._commit(commands.SetPolicy(vhost.name, policy, operator))
         return {"created": is_new}
 
     async def do_delete_policy(self, command: api.DeletePolicy) -> None:
-        await self._commit(commands.delete_policy(self._vhost(command.vhost).name, command.name))
+        await self._commit(commands.DeletePolicy(self._vhost(command.vhost).name, command.name))
 
     async def do_delete_operator_policy(self, command: api.DeleteOperatorPolicy) -> None:
-        await self._commit(commands.delete_policy(self._vhost(command.vhost).name, command.name, True))
+        await self._commit(commands.DeletePolicy(self._vhost(command.vhost).name, command.name, True))
 
     # -- topology -------------------------------------------------------------------------------------
 

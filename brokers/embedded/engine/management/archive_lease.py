@@ -79,7 +79,7 @@ class ArchiveLeaseApi(ManagementApi):
         return command.parse_result(await self._calls.forward(leader, command.method, command.to_params()))
 
     async def _update(self, key: str, value: object) -> bool:
-        command = commands.update_archive(key, self._state.archive.get(key), value)
+        command = commands.UpdateArchive(key, self._state.archive.get(key), value)
         return bool((await self._committer.commit(command))["is_updated"])
 
     def _describe(self) -> ArchiveState:

@@ -48,7 +48,7 @@ class ConsoleHostApi(ManagementApi):
         host = command.host
         node_tags = [f"{_NODE_TAG_PREFIX}{node.id}" for node in self._local.config.nodes if node.host == host]
         tags = (_TAG_PREFIX + host, _TOKEN_TAG_PREFIX + command.token, *node_tags)
-        await self._committer.commit(commands.set_vhost(CONSOLE_VHOST, "", tags))
+        await self._committer.commit(commands.SetVhost(CONSOLE_VHOST, "", tags))
 
 
 class ConsoleTokens(Component):

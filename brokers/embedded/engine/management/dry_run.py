@@ -63,6 +63,8 @@ class DryRun(DefinitionsApi):
         return {}
 
     async def _commit(self, command: commands.Command) -> Row:
+        with protocol.as_bad_params():
+            command.validate()
         result = self._metadata.apply(command)
         if result.error is not None:
             raise to_control_error(result.error)

@@ -119,7 +119,7 @@ class ForcedRecoveryApi(ManagementApi):
                 break
         for entry in readable:
             if entry.kind == KIND_DATA:
-                metadata.apply(commands.decode_command(entry.payload))
+                metadata.apply(commands.decode_proposal(entry.payload))
             await asyncio.sleep(0)
         return metadata.state, lost_index
 
@@ -145,7 +145,7 @@ class ForcedRecoveryApi(ManagementApi):
     async def do_give_up_nodes(self, command: api.GiveUpNodes) -> None:
         lost = () if command.keep_nodes else self._local.config.lost.values()
         await self._committer.commit(
-            commands.give_up_nodes(lost, self._local.me.id, uuid4().hex, command.next_group)
+            commands.GiveUpNodes(tuple(sorted(lost)), self._local.me.id, uuid4().hex, command.next_group)
         )
 
     def _require_recovery(self) -> None:

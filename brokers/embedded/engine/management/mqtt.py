@@ -19,8 +19,9 @@ from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDe
 from brokers.embedded.engine.control.protocol import ControlError, bad_params, conflict, not_found
 from brokers.embedded.engine.core.amqp.properties import decode_selected_headers
 from brokers.embedded.engine.core.amqp.routes import join_route
-from brokers.embedded.engine.core.metadata.changes.mqtt import Delete, build_command
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.mqtt import NEVER_EXPIRES, Session, get_client_id, is_persistent
+from brokers.embedded.engine.core.metadata.mqtt_changes import Delete
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Version
@@ -164,7 +165,7 @@ class MqttApi(ManagementApi):
         if session is None or session.id != command.id:
             raise not_found(f"this session of MQTT client {client_id!r} has already ended")
         change = Delete(command.vhost, client_id, session.connection)
-        await self._committer.commit(build_command([change], self._clock.now()))
+        await self._committer.commit(commands.ChangeMqttSessions([change], self._clock.now()))
         if (session := self._vhost(command.vhost).mqtt.find(client_id)) and session.id == command.id:
             raise conflict(
                 f"MQTT client {client_id!r} has just reconnected, and its session was kept; try again"

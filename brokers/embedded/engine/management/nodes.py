@@ -80,12 +80,12 @@ class NodesApi(ManagementApi):
             raise conflict(
                 f"no reachable node can take over from {node.name}: all other nodes are drained or down"
             )
-        await self._committer.commit(commands.set_drain(node.id, "clients" if clients else "leaders"))
+        await self._committer.commit(commands.SetDrain(node.id, "clients" if clients else "leaders"))
         return self._progress(node)
 
     async def do_undrain(self, command: api.Undrain) -> rows.DrainStatus:
         node = self._find_node(command.node)
-        await self._committer.commit(commands.set_drain(node.id, ""))
+        await self._committer.commit(commands.SetDrain(node.id, ""))
         return self._progress(node)
 
     async def do_drain_status(self, command: api.GetDrainStatus) -> rows.DrainStatus:
@@ -117,7 +117,7 @@ class NodesApi(ManagementApi):
             )
         await self._move_delayed_exchanges(leaving)
         await self._machines.check_queue_quorums(leaving.name, {leaving.id})
-        await self._committer.commit(commands.remove_node(leaving.id))
+        await self._committer.commit(commands.RemoveNode(leaving.id))
         deadline = self._scheduler.now() + CALL_TIME_LIMIT_S
         while leaving.id in self._replication.multi.status(METADATA_GROUP).membership.members:
             if self._scheduler.now() > deadline:
@@ -176,7 +176,7 @@ class NodesApi(ManagementApi):
         )
 
     async def do_set_automatic_balance(self, command: api.SetAutomaticBalance) -> None:
-        await self._committer.commit(commands.set_automatic_balance(command.on))
+        await self._committer.commit(commands.SetAutomaticBalance(command.on))
 
     # -- replicas -------------------------------------------------------------------------------------
 
@@ -212,4 +212,4 @@ class NodesApi(ManagementApi):
         return info
 
     async def _set_replicas(self, info: QueueInfo, replicas: tuple[int, ...]) -> None:
-        await self._committer.commit(commands.set_replicas(info.vhost, info.name, info.group, replicas))
+        await self._committer.commit(commands.SetReplicas(info.vhost, info.name, info.group, replicas))

@@ -143,7 +143,7 @@ class RotationApi(ManagementApi):
         if credential is Credential.CERTIFICATES and self._credentials.tls is not None:
             self._local.me = replace(self._local.me, certificate=self._credentials.tls.own_certificate)
             addresses = self._local.me.addresses_with_zone(self._state.nodes[self._local.me.id].zone)
-            await self._committer.commit(commands.add_node(self._local.me.name, addresses, self._local.me.id))
+            await self._committer.commit(commands.AddNode(self._local.me.name, addresses, self._local.me.id))
         else:
             await self._attachments.wait_until_refreshed()
 

@@ -20,8 +20,8 @@ import msgspec
 from brokers.embedded.engine.control.rows import Restriction
 from brokers.embedded.engine.core.accounting import BEFORE_LOGIN, OWNER_FACTOR, Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.metadata.changes.mqtt import Connect, SessionChange, Subscribe
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.mqtt_changes import Connect, SessionChange, Subscribe
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.metadata.topology_size import (
@@ -52,8 +52,12 @@ MAX_MEASURED_QUEUES: Final = 2000
 """The number of queues that one update measures."""
 GUARANTEED_POLICIES: Final = 100
 """This many policies are always accepted, because a policy can free memory."""
-_GROWING_COMMANDS: Final = frozenset(
-    {"declare_queue", "declare_exchange", "bind", "set_policy", "set_parameter"}
+_GROWING_COMMANDS: Final = (
+    commands.DeclareQueue
+    | commands.DeclareExchange
+    | commands.Bind
+    | commands.SetPolicy
+    | commands.SetParameter
 )
 
 Resource = Literal["memory", "disk", "max-bytes"]
@@ -185,13 +189,13 @@ class Shares:
             owner = account.get_shared_owner(vhost, "connections")
             owner.resize(owner.size + delta)
 
-    def reserve_for_command(self, command: Command) -> Callable[[], None] | None:
+    def reserve_for_command(self, command: commands.Command) -> Callable[[], None] | None:
         """Reserve memory for a metadata command that adds to the topology. See ``_reserve``."""
-        vhost = self._metadata.state.vhosts.get(str(command.get("vhost")))
-        if vhost is None or command["op"] not in _GROWING_COMMANDS:
+        vhost = self._metadata.state.vhosts.get(commands.get_vhost(command) or "")
+        if vhost is None or not isinstance(command, _GROWING_COMMANDS):
             return None
         policy_count = len(vhost.policies) + len(vhost.operator_policies)
-        if command["op"] == "set_policy" and policy_count < GUARANTEED_POLICIES:
+        if isinstance(command, commands.SetPolicy) and policy_count < GUARANTEED_POLICIES:
             return None
         return self._reserve(vhost.name, QUEUE_MEMORY_BYTES + len(str(command)))
 

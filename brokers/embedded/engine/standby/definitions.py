@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mappi
 from itertools import filterfalse, islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.core.messages.table_values import arguments_to_json
-from brokers.embedded.engine.core.metadata import commands
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata import codec, commands
+from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.placement import group_size, requested_group_size
 from brokers.embedded.engine.core.metadata.replicated_definitions import (
     DefinitionChanges,
@@ -56,7 +57,7 @@ class StandbyDefinitions(SiteComponent):
     async def load(self, definitions: api.ReplicatedDefinitions) -> None:
         lines = await asyncio.to_thread(lambda: zlib.decompress(definitions["data"]).splitlines())
         separator = lines.index(b"")
-        queues = [SourceQueue.decode(line) async for line in in_turns(lines[:separator])]
+        queues = [codec.decode(line, SourceQueue) async for line in in_turns(lines[:separator])]
         lines = lines[separator + 1 :]
         self._lines = {line: None async for line in in_turns(lines) if not is_checkpoint(line)}
         self.checkpoints = frozenset([line async for line in in_turns(lines) if is_checkpoint(line)])
@@ -89,7 +90,7 @@ class StandbyDefinitions(SiteComponent):
             previous = pending.keys()
         self._failures = {
             name: errors.get(name, "the standby's value differs after it was applied") for name in pending
-        } | dict.fromkeys(changes.unknown, "this kind of definition is unknown; upgrade the standby")
+        } | dict.fromkeys(sorted(changes.unknown), "this kind of definition is unknown; upgrade the standby")
         if not postponed:
             self._retry_delay_s = (
                 min(MAX_RETRY_DELAY_S, 2 * self._retry_delay_s) if is_retry else MIN_RETRY_DELAY_S
@@ -112,10 +113,11 @@ class StandbyDefinitions(SiteComponent):
                 changes.remove(line)
         return changes
 
-    async def _list_commands(self, changes: DefinitionChanges) -> AsyncIterator[Command]:
+    async def _list_commands(self, changes: DefinitionChanges) -> AsyncIterator[DefinitionCommand]:
         place = self._placement(None)
         async for command in in_turns(changes.before_queues()):
-            yield {**command, "place": place}
+            is_exchange = isinstance(command, commands.DeclareExchange)
+            yield replace(command, placement=place) if is_exchange else command
         async for queue in in_turns(self.queues.values()):
             # A delay queue comes with its exchange.
             if queue.type != DELAY_QUEUE and queue.find_local(self._state) is None:
@@ -132,14 +134,14 @@ class StandbyDefinitions(SiteComponent):
         await self.commit([*changes.before_queues(), *changes.after_queues()])
         self.applied_checkpoints = lines
 
-    async def commit(self, pending: Sequence[Command]) -> list[str]:
+    async def commit(self, pending: Sequence[DefinitionCommand]) -> list[str]:
         """Commit commands on this standby, and return the errors of those that were rejected."""
         return [f"{name}: {reason}" for name, reason in (await self._commit_each(pending)).items()]
 
-    async def _commit_each(self, pending: Sequence[Command]) -> dict[str, str]:
+    async def _commit_each(self, pending: Sequence[DefinitionCommand]) -> dict[str, str]:
         failures: dict[str, str] = {}
         for batch in split_into_entries(pending):
-            result = await self._committer.commit(commands.replicate(self._site.version, batch))
+            result = await self._committer.commit(commands.Replicate(self._site.version, batch))
             failures |= {describe_change(batch[index]): reason for index, reason in result["failures"]}
         return failures
 
@@ -147,43 +149,39 @@ class StandbyDefinitions(SiteComponent):
         vhost = self._state.vhosts.get(CONSOLE_VHOST)
         return None if vhost is None else vhost.queues.get(f"{STAGING_PREFIX}{source.group}")
 
-    def add_staging(self, source: SourceQueue) -> Command:
+    def add_staging(self, source: SourceQueue) -> DefinitionCommand:
         return self._add_queue(source, CONSOLE_VHOST, f"{STAGING_PREFIX}{source.group}", "classic")
 
-    def _add_queue(self, source: SourceQueue, vhost: str, name: str, type_: str) -> Command:
-        arguments, place = (
-            arguments_to_json(source.arguments),
-            self._placement(requested_group_size(source.arguments)),
-        )
-        return {
-            "op": "add_queue",
-            "vhost": vhost,
-            "name": name,
-            "type": type_,
-            "arguments": arguments,
-            "place": place,
-        }
+    def _add_queue(self, source: SourceQueue, vhost: str, name: str, type_: str) -> DefinitionCommand:
+        queue = QueueInfo(vhost, name, True, False, None, source.arguments, 0, type=type_)
+        return commands.AddQueue(queue, self._placement(requested_group_size(source.arguments)))
 
-    def _placement(self, requested_size: object) -> Command:
+    def _placement(self, requested_size: object) -> commands.Placement:
         size = group_size(requested_size, len(self._state.nodes))
-        return {"size": size, "nodes": self._directory.live_nodes(), "local": self._local.me.id}
+        return commands.Placement(size, tuple(sorted(self._directory.live_nodes())), self._local.me.id)
 
 
-def split_into_entries(pending: Sequence[Command]) -> Iterator[list[Command]]:
+def _is_replacement(command: DefinitionCommand) -> bool:
+    return isinstance(command, commands.RetireQueue) and command.successor != 0
+
+
+def split_into_entries(pending: Sequence[DefinitionCommand]) -> Iterator[list[DefinitionCommand]]:
     """Divide commands among log entries, because the application of one entry cannot be interrupted.
 
     The replacements of queues come first and stay together: a message may have moved from one to another.
     """
-    if replacements := [command for command in pending if command.get("successor")]:
+    if replacements := [command for command in pending if _is_replacement(command)]:
         yield replacements
-    batch: list[Command] = []
+    batch: list[DefinitionCommand] = []
     room = MAX_ENTRY_BYTES
-    for command in (command for command in pending if not command.get("successor")):
+    for command in (command for command in pending if not _is_replacement(command)):
         # A policy is matched against all queues of its virtual host.
-        is_alone = "budget" in command or command["op"] in ("set_policy", "delete_policy")
-        size = MAX_ENTRY_BYTES if is_alone else max(MIN_COMMAND_BYTES, len(commands.encode_command(command)))
+        is_alone = isinstance(command, commands.SetPolicy | commands.DeletePolicy) or (
+            isinstance(command, commands.DeleteExchange) and command.is_replaced
+        )
+        size = MAX_ENTRY_BYTES if is_alone else max(MIN_COMMAND_BYTES, len(codec.encode(command)))
         # A delayed exchange must not outlast its queue.
-        if batch and size > room and (batch[-1]["op"], command["op"]) != ("retire_queue", "delete_exchange"):
+        if batch and size > room and (batch[-1].op, command.op) != ("retire_queue", "delete_exchange"):
             yield batch
             batch, room = [], MAX_ENTRY_BYTES
         batch.append(command)
@@ -194,12 +192,6 @@ def split_into_entries(pending: Sequence[Command]) -> Iterator[list[Command]]:
 
 def retire(
     queue: QueueInfo, successor: int = 0, type_: str = "", rolled_back: Collection[int] = ()
-) -> list[Command]:
+) -> list[DefinitionCommand]:
     """Return the commands that remove ``queue``, and put the staging queue ``successor`` in its place."""
-    retirement = {
-        "group": queue.group,
-        "successor": successor,
-        "type": type_,
-        "is_rolled_back": queue.group in rolled_back,
-    }
-    return [{"op": "retire_queue", **retirement}]
+    return [commands.RetireQueue(queue.group, successor, type_, queue.group in rolled_back)]

@@ -25,7 +25,7 @@ from brokers.embedded.engine.control.protocol import ControlError, conflict
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, LaggingQueue, LagReason, ReplicationProgress
 from brokers.embedded.engine.core.messages.blocks import decode_entries
 from brokers.embedded.engine.core.metadata import site_pair
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
 from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, Site, is_replicated, is_staging
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
@@ -419,7 +419,7 @@ class Follower(SiteComponent):
 
     async def _assign_targets(self) -> None:
         definitions = self._definitions
-        pending: list[Command] = []
+        pending: list[DefinitionCommand] = []
         async for source in in_turns(definitions.queues.values()):
             if self._find_target(source) is None:
                 staging = definitions.find_staging(source)

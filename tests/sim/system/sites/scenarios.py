@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.core.metadata.replicated_definitions import describe_change
 from brokers.embedded.engine.core.metadata.site import Site
@@ -134,7 +134,7 @@ async def lag_limit(pair: Pair) -> None:
     await pair.rejoin()
 
 
-async def _require_conflict(site: SiteWorld, command: api.Command[None]) -> None:
+async def _require_conflict(site: SiteWorld, command: api.DefinitionCommand[None]) -> None:
     try:
         await site.try_send(command)
     except ControlError as error:
@@ -289,9 +289,11 @@ async def failed_definition(pair: Pair) -> None:
     await _start(pair)
     commit_each = StandbyDefinitions._commit_each
 
-    async def reject_policies(definitions: StandbyDefinitions, pending: list[Command]) -> dict[str, str]:
-        rejected = {describe_change(item): "rejected" for item in pending if item["op"] == "set_policy"}
-        return rejected | await commit_each(definitions, [c for c in pending if c["op"] != "set_policy"])
+    async def reject_policies(
+        definitions: StandbyDefinitions, pending: list[DefinitionCommand]
+    ) -> dict[str, str]:
+        rejected = {describe_change(item): "rejected" for item in pending if item.op == "set_policy"}
+        return rejected | await commit_each(definitions, [c for c in pending if c.op != "set_policy"])
 
     with patch.object(StandbyDefinitions, "_commit_each", reject_policies):
         await pair.primary.send(api.SetPolicy("limit", "^priority$", {"max-length": 10**6}))

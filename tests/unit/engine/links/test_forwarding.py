@@ -188,16 +188,16 @@ def test_cc_is_removed_with_the_routing_key(key: str, headers: dict[str, object]
 
 def test_only_the_holder_saves_progress_until_the_shovel_is_deleted() -> None:
     metadata, link = Metadata(), ("/", "shovel:a")
-    metadata.apply(commands.set_vhost("/", "", ()))
-    metadata.apply(commands.set_parameter(Parameter("/", "shovel", "a", {})))
+    metadata.apply(commands.SetVhost("/", "", ()))
+    metadata.apply(commands.SetParameter(Parameter("/", "shovel", "a", {})))
     for boot in (1, 2):
         for command in (
-            commands.assign_link(*link, None, boot),
-            commands.set_link_checkpoint(*link, {"n": boot}, boot),
+            commands.AssignLink(*link, None, boot),
+            commands.SetLinkCheckpoint(*link, {"n": boot}, boot),
         ):
             assert (metadata.apply(command).error is None) == (boot == 1)
     metadata.restore(metadata.snapshot())
     vhost = metadata.state.vhosts["/"]
     assert (vhost.link_holders, vhost.link_checkpoints) == ({"shovel:a": 1}, {"shovel:a": {"n": 1}})
-    metadata.apply(commands.delete_parameter("/", "shovel", "a"))
+    metadata.apply(commands.DeleteParameter("/", "shovel", "a"))
     assert (vhost.link_holders, vhost.link_checkpoints) == ({}, {})

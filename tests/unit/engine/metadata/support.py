@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.methods import Method
 from brokers.embedded.engine.core.metadata import commands
@@ -13,13 +14,22 @@ from brokers.embedded.engine.core.metadata.events import Event
 from brokers.embedded.engine.core.metadata.handlers import decide
 from brokers.embedded.engine.core.metadata.handlers.decision import Commit, Context, QueueRequest
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
-from brokers.embedded.engine.core.metadata.topology import NodeInfo, QueueInfo
+from brokers.embedded.engine.core.metadata.topology import NodeInfo, Permission, QueueInfo, User
 from brokers.embedded.engine.core.routing.router import route
 
 HASH = "rabbit_password_hashing_sha256$ZR6073Is7PCJtCE5ohUrM57cNa+lPC+cH8wWWcSvKqHs9zTc"
 NODES = tuple(
     NodeInfo(number, f"node{number}", {"amqp": f"127.0.0.1:{5671 + number}"}) for number in (1, 2, 3)
 )
+
+
+def bootstrap(cluster: str, user: str, password_hash: str, nodes: Collection[NodeInfo] = ()) -> Command:
+    account, permission = User(user, password_hash, ("administrator",)), Permission(".*", ".*", ".*")
+    return commands.Bootstrap(cluster, NEWEST_FORMAT, account, tuple(nodes), "/", permission)
+
+
+def encode(proposal: commands.Proposal) -> bytes:
+    return commands.encode_proposal(proposal, NEWEST_FORMAT)
 
 
 class Cluster:
@@ -32,14 +42,14 @@ class Cluster:
         self.events: list[Event] = []
         self.name_counter = 0
         self.live: Collection[int] = (1, 2, 3)
-        self.commit(commands.bootstrap("test", "guest", HASH, NODES))
+        self.commit(bootstrap("test", "guest", HASH, NODES))
 
-    def commit(self, command: Command) -> Result:
+    def commit(self, command: Command, budget_bytes: int | None = None) -> Result:
         """Stamp, encode, decode and apply a command, as the Raft log does."""
         self.serial += 1
-        payload = commands.encode_command(commands.with_request_id(command, 1, self.serial))
+        payload = encode(commands.Proposal(command, 1, self.serial, budget_bytes=budget_bytes))
         self.log.append(payload)
-        result = self.metadata.apply(commands.decode_command(payload))
+        result = self.metadata.apply(commands.decode_proposal(payload))
         self.events += result.events
         return result
 

@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.formats import get_fields
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
+from brokers.embedded.engine.core.metadata.topology import (
+    Binding,
+    Exchange,
+    Permission,
+    QueueInfo,
+    ResourceKind,
+    TopicPermission,
+)
 from tests.unit.engine.metadata.support import HASH, Cluster
 
 pytestmark = pytest.mark.integration
@@ -24,39 +34,41 @@ BINDINGS = (
     Binding("/", "e", ResourceKind.QUEUE, "q", "k", {"n": 1}),
     Binding("/", "amq.topic", ResourceKind.EXCHANGE, "e", "#"),
 )
+POLICY = Policy("p", "q", definition={"max-length": 1})
+PARAMETER = Parameter("/", "shovel", "s", {}, "u")
 VALID_COMMANDS: tuple[Command, ...] = (
-    commands.set_vhost("v"),
-    commands.set_vhost_limits("/", {"max-queues": 10}),
-    commands.set_user("u", HASH, ["administrator"]),
-    commands.set_user("u", limits={"max-connections": 1}),
-    commands.set_user_limits("u", {"max-channels": 1}),
-    commands.set_permissions("u", "/", "", "", ""),
-    commands.set_topic_permissions("u", "/", "amq.topic", "", ""),
-    commands.set_policy("/", Policy("p", "q", definition={"max-length": 1})),
-    commands.set_parameter(Parameter("/", "shovel", "s", {}, "u")),
-    commands.pause_link("/", "shovel", "s", True),
-    commands.restart_link("/", "shovel", "s"),
-    commands.delete_parameter("/", "shovel", "s"),
-    commands.declare_exchange(EXCHANGE, 3, (1, 2, 3), 1),
-    commands.declare_queue(QUEUE, 3, (1, 2, 3), 1),
-    *(commands.bind(binding, "c") for binding in BINDINGS),
-    commands.node_started(1, 5),
-    commands.add_node("node4", {"amqp": "127.0.0.1:1"}),
-    commands.set_drain(1, "clients"),
-    commands.set_automatic_balance(False),
-    commands.set_replicas("/", "q", 2, (1, 2)),
-    *(commands.unbind(binding, "c") for binding in BINDINGS),
-    commands.node_lost(1, 5),
-    commands.node_gone(1, 5),
-    commands.remove_node(4),
-    commands.delete_queues_of_connection("c"),
-    commands.delete_policy("/", "p"),
-    commands.clear_topic_permissions("u", "/"),
-    commands.clear_permissions("u", "/"),
-    commands.delete_queue("/", "q"),
-    commands.delete_exchange("/", "e", True),
-    commands.delete_user("u"),
-    commands.delete_vhost("v"),
+    commands.SetVhost("v"),
+    commands.SetVhostLimits("/", {"max-queues": 10}),
+    commands.SetUser("u", HASH, ["administrator"]),
+    commands.SetUser("u", limits={"max-connections": 1}),
+    commands.SetUserLimits("u", {"max-channels": 1}),
+    commands.SetPermissions("u", "/", Permission("", "", "")),
+    commands.SetTopicPermissions("u", "/", "amq.topic", TopicPermission("", "")),
+    commands.SetPolicy("/", POLICY),
+    commands.SetParameter(PARAMETER),
+    commands.PauseLink("/", "shovel", "s", True),
+    commands.RestartLink("/", "shovel", "s"),
+    commands.DeleteParameter("/", "shovel", "s"),
+    commands.DeclareExchange(EXCHANGE, commands.Placement(3, (1, 2, 3), 1)),
+    commands.DeclareQueue(QUEUE, commands.Placement(3, (1, 2, 3), 1)),
+    *(commands.Bind(binding, "c") for binding in BINDINGS),
+    commands.NodeStarted(1, 5),
+    commands.AddNode("node4", {"amqp": "127.0.0.1:1"}),
+    commands.SetDrain(1, "clients"),
+    commands.SetAutomaticBalance(False),
+    commands.SetReplicas("/", "q", 2, (1, 2)),
+    *(commands.Unbind(binding, "c") for binding in BINDINGS),
+    commands.NodeLost(1, 5),
+    commands.NodeGone(1, 5),
+    commands.RemoveNode(4),
+    commands.DeleteQueuesOfConnection("c"),
+    commands.DeletePolicy("/", "p"),
+    commands.ClearTopicPermissions("u", "/"),
+    commands.ClearPermissions("u", "/"),
+    commands.DeleteQueue("/", "q"),
+    commands.DeleteExchange("/", "e", True),
+    commands.DeleteUser("u"),
+    commands.DeleteVhost("v"),
 )
 
 scalars = st.sampled_from(
@@ -91,20 +103,33 @@ any_value = st.recursive(
 )
 
 
-@given(
-    st.dictionaries(
-        st.sampled_from(VALID_COMMANDS).flatmap(lambda c: st.sampled_from(sorted(c))), any_value, max_size=3
-    )
+def override(value: Any, overrides: dict[str, Any]) -> Any:
+    """Return a command or an entity in which the named fields are replaced, at any depth."""
+    fields = {
+        field.name: overrides.get(field.name, override(getattr(value, field.name), overrides))
+        for field in get_fields(value.__class__)
+    }
+    return type(value)(**fields) if fields else value
+
+
+FIELD_NAMES = sorted(
+    {
+        field.name
+        for value in list[Any](
+            (*VALID_COMMANDS, QUEUE, EXCHANGE, *BINDINGS, POLICY, PARAMETER, commands.Placement())
+        )
+        for field in get_fields(value.__class__)
+    }
 )
+
+
+@given(st.dictionaries(st.sampled_from(FIELD_NAMES), any_value, max_size=3))
 def test_any_value_in_any_field(overrides: dict[str, Any]) -> None:
-    overrides.pop("op", None)
     cluster = Cluster()
     for command in VALID_COMMANDS:
-        applicable_overrides = {name: value for name, value in overrides.items() if name in command}
-        for variant in ({**command, **applicable_overrides}, command):
-            cluster.serial += 1
-            stamped = commands.with_request_id(variant, 1, cluster.serial)
-            cluster.metadata.apply(stamped)
+        with suppress(AmqpError):  # The proposer has refused it.
+            cluster.commit(override(command, overrides))
+        cluster.commit(command)
     restored = Metadata()
     restored.restore(cluster.metadata.snapshot())
     assert restored.digest() == cluster.metadata.digest()

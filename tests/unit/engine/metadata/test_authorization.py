@@ -8,6 +8,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish, get_readable_queue
+from brokers.embedded.engine.core.metadata.topology import Permission
 from tests.unit.engine.metadata.support import HASH, Cluster
 
 DLX: dict[str, object] = {"x-dead-letter-exchange": "dlx"}
@@ -39,13 +40,12 @@ def cluster() -> Cluster:
     admin.ok(m.QueueDeclare(queue="q", durable=True))
     admin.ok(m.ExchangeDeclare(exchange="x"))
     admin.ok(m.ExchangeDeclare(exchange="y"))
-    cluster.commit(commands.set_user("ann", HASH))
+    cluster.commit(commands.SetUser("ann", HASH))
     return cluster
 
 
 def grant(cluster: Cluster, **patterns: str) -> None:
-    permissions = {"configure": "", "write": "", "read": "", **patterns}
-    result = cluster.commit(commands.set_permissions("ann", "/", **permissions))
+    result = cluster.commit(commands.SetPermissions("ann", "/", Permission(**patterns)))
     assert result.error is None
 
 
@@ -115,25 +115,28 @@ def test_patterns_are_unanchored_and_empty_pattern_matches_nothing(cluster: Clus
 
 def test_invalid_pattern_is_rejected() -> None:
     with pytest.raises(AmqpError, match=r"406 PRECONDITION_FAILED - invalid regular expression '\(': "):
-        commands.set_permissions("ann", "/", "(", "", "")
+        commands.SetPermissions("ann", "/", Permission("(", "", "")).validate()
 
 
 def test_pattern_unsupported_by_this_version_matches_nothing(cluster: Cluster) -> None:
-    command = commands.set_permissions("ann", "/", "", "", "")
-    assert cluster.commit({**command, "configure": "("}).error is None
+    command = commands.SetPermissions("ann", "/", Permission("(", "", ""))
+    assert cluster.commit(command).error is None
     assert cluster.client(user="ann").refused(m.QueueDeclare(queue="(")).startswith("403")
 
 
 def test_permissions_are_removed_when_cleared_or_user_or_vhost_is_deleted(cluster: Cluster) -> None:
     state = cluster.metadata.state
-    cluster.commit(commands.set_vhost("other"))
+    cluster.commit(commands.SetVhost("other"))
     for command in (
-        commands.clear_permissions("ann", "other"),
-        commands.delete_vhost("other"),
-        commands.delete_user("ann"),
+        commands.ClearPermissions("ann", "other"),
+        commands.DeleteVhost("other"),
+        commands.DeleteUser("ann"),
     ):
-        cluster.commit(commands.set_vhost("other"))
-        assert cluster.commit(commands.set_permissions("ann", "other", ".*", ".*", ".*")).error is None
+        cluster.commit(commands.SetVhost("other"))
+        assert (
+            cluster.commit(commands.SetPermissions("ann", "other", Permission(".*", ".*", ".*"))).error
+            is None
+        )
         assert "other" in state.permissions["ann"]
         before = cluster.metadata.generation
         assert cluster.commit(command).error is None

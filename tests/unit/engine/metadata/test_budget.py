@@ -8,8 +8,8 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.metadata import budget, commands
-from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
+from brokers.embedded.engine.core.metadata.budget import UNFINISHED
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import ExchangeUnused
 from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription, Will
@@ -31,26 +31,24 @@ def commit(cluster: Cluster, command: Command) -> Result:
     """Apply a command with a budget, and check that a replica that starts from a snapshot agrees."""
     restored = Metadata()
     restored.restore(cluster.metadata.snapshot())
-    result = cluster.commit(with_budget(command))
-    restored.apply(commands.decode_command(cluster.log[-1]))
+    result = cluster.commit(command, budget.MAX_REMOVED_BYTES)
+    restored.apply(commands.decode_proposal(cluster.log[-1]))
     assert result.error is None
     assert restored.snapshot() == cluster.metadata.snapshot()
     for event in result.events:
         if isinstance(event, ExchangeUnused):  # The metadata leader does this.
-            while (
-                commit(cluster, commands.delete_exchange(event.vhost, event.name, True)).value == UNFINISHED
-            ):
+            while commit(cluster, commands.DeleteExchange(event.vhost, event.name, True)).value == UNFINISHED:
                 pass
     return result
 
 
 def change(cluster: Cluster, item: changes.SessionChange, now_ms: int = 5000) -> list[int]:
-    failures: Any = commit(cluster, changes.build_command([item], now_ms)).value
+    failures: Any = commit(cluster, commands.ChangeMqttSessions([item], now_ms)).value
     return [code for _, code, _ in failures]
 
 
 def subscribe(cluster: Cluster, client_id: str, count: int) -> None:
-    cluster.commit(commands.declare_queue(QueueInfo("/", SESSION_QUEUE, False, False, None, {}, 0, home=1)))
+    cluster.commit(commands.DeclareQueue(QueueInfo("/", SESSION_QUEUE, False, False, None, {}, 0, home=1)))
     will = Will("old", "", "amq.topic", b"will", b"", 0, False, b"", 60)
     session = Session(f"{client_id}#12345678", "old", expiry_s=60, will=will)
     added = [Subscription(session.id, f"a/{n}", 1, 0, "amq.topic", SESSION_QUEUE) for n in range(count)]
@@ -61,13 +59,13 @@ def subscribe(cluster: Cluster, client_id: str, count: int) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        commands.delete_queue("/", "q0"),
-        commands.delete_exchange("/", "x"),
-        commands.delete_queues_of_connection("connection-1"),
-        commands.node_started(1, 7),
-        commands.node_lost(1, 0),
+        commands.DeleteQueue("/", "q0"),
+        commands.DeleteExchange("/", "x"),
+        commands.DeleteQueuesOfConnection("connection-1"),
+        commands.NodeStarted(1, 7),
+        commands.NodeLost(1, 0),
     ],
-    ids=lambda command: command["op"],
+    ids=lambda command: command.op,
 )
 def test_the_parts_add_up_to_the_whole_removal(command: Command) -> None:
     whole, divided = Cluster(), Cluster()
@@ -111,7 +109,7 @@ def test_an_abandoned_removal_of_a_lost_node_leaves_nothing_incomplete(cluster: 
     subscribe(cluster, "first", 20)
     subscribe(cluster, "second", 2)
     mqtt = cluster.metadata.state.vhosts["/"].mqtt
-    assert commit(cluster, commands.node_lost(1, 0)).value == UNFINISHED
+    assert commit(cluster, commands.NodeLost(1, 0)).value == UNFINISHED
     assert mqtt.sessions["first"].expires_at == 0
     while "first" in mqtt.sessions:
         assert not change(cluster, changes.Expire("/", "first", "old", 0))
@@ -127,8 +125,8 @@ def test_the_backlog_of_a_vhost_does_not_enter_the_log_ahead_of_others(cluster: 
         return True
 
     service = MetadataService(cluster.metadata, 9, forward=forward, on_event=lambda event: None)
-    pending = [service.submit(commands.delete_exchange("/", "x"), results.append, 0) for _ in range(200)]
-    service.submit(commands.set_vhost("other"), results.append, 0)
+    pending = [service.submit(commands.DeleteExchange("/", "x"), results.append, 0) for _ in range(200)]
+    service.submit(commands.SetVhost("other"), results.append, 0)
     assert len(log) == MAX_IN_FLIGHT + 1
     assert not service.withdraw(pending[-1])
     for payload in log:

@@ -117,7 +117,7 @@ def test_policy_is_rejected_or_applied(fields: value_strategies.Fields, operator
     cluster.client().ok(m.QueueDeclare("q", durable=True))
     definition = {name.removeprefix("x-"): value for name, value in value_strategies.read(fields).items()}
     try:
-        cluster.commit(commands.set_policy("/", Policy("p", "", definition=definition), operator))
+        cluster.commit(commands.SetPolicy("/", Policy("p", "", definition=definition), operator))
     except AmqpError:
         return
     assert_snapshot_round_trip(cluster)

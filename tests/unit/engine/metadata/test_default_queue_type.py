@@ -37,22 +37,22 @@ def test_type_is_resolved_before_the_declaration_enters_the_log(
     method: m.QueueDeclare,
     type_: str,
 ) -> None:
-    cluster.commit(commands.set_vhost("/", default_queue_type=vhost_default))
+    cluster.commit(commands.SetVhost("/", default_queue_type=vhost_default))
     client.context = replace(client.context, default_queue_type=node_default)
     client.ok(method)
     client.ok(method)
-    assert [command["type"] for command in client.committed] == [type_]
+    assert [c.queue.type for c in client.committed if isinstance(c, commands.DeclareQueue)] == [type_]
 
 
 def test_existing_queue_can_be_redeclared_after_the_default_changes(cluster: Cluster, client: Client) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True))
-    cluster.commit(commands.set_vhost("/", default_queue_type="stream"))
+    cluster.commit(commands.SetVhost("/", default_queue_type="stream"))
     client.ok(m.QueueDeclare(queue="q", durable=True))
     assert len(client.committed) == 1
 
 
 def test_snapshot_has_the_default_type(cluster: Cluster) -> None:
-    cluster.commit(commands.set_vhost("/", default_queue_type="quorum"))
+    cluster.commit(commands.SetVhost("/", default_queue_type="quorum"))
     replica = Metadata()
     replica.restore(cluster.metadata.snapshot())
     assert replica.state.vhosts["/"].default_queue_type == "quorum"
@@ -62,5 +62,5 @@ def test_delayed_retry_arguments_are_compared_when_the_command_is_applied(
     cluster: Cluster, client: Client
 ) -> None:
     client.ok(m.QueueDeclare(queue="q", durable=True, arguments={"x-delayed-retry-min": 1}))
-    concurrent = {**client.committed[0], "arguments": {}}
+    concurrent = commands.DeclareQueue(replace(cluster.metadata.state.queue("/", "q"), arguments={}))
     assert "x-delayed-retry-min" in str(cluster.commit(concurrent).error)

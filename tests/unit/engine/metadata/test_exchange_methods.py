@@ -214,7 +214,7 @@ def test_exchange_type_from_newer_version_is_stored_and_routes_nowhere(
     cluster: Cluster, client: Client
 ) -> None:
     """Every node stores the exchange, so snapshots are identical on all nodes."""
-    assert cluster.commit(commands.declare_exchange(Exchange("/", "x", "x-future"))).error is None
+    assert cluster.commit(commands.DeclareExchange(Exchange("/", "x", "x-future"))).error is None
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange="x"))
     assert cluster.routed("x") == set()

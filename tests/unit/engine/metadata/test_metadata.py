@@ -26,9 +26,15 @@ from brokers.embedded.engine.core.metadata.events import (
     VHostDeleted,
 )
 from brokers.embedded.engine.core.metadata.state import MetadataState
-from brokers.embedded.engine.core.metadata.state_machine import Metadata, UnknownCommand
-from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
-from tests.unit.engine.metadata.support import HASH, NODES, Cluster
+from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import (
+    Binding,
+    Exchange,
+    Permission,
+    QueueInfo,
+    ResourceKind,
+)
+from tests.unit.engine.metadata.support import HASH, NODES, Cluster, bootstrap
 
 names = st.sampled_from(["a", "b", "c"])
 vhosts = st.sampled_from(["/", "/", "/", "other"])
@@ -68,7 +74,9 @@ def queues(draw: st.DrawFn) -> Command:
         group=0,
         home=draw(st.integers(1, 3)) if transient else None,
     )
-    return commands.declare_queue(queue, draw(st.integers(0, 5)), draw(st.sets(st.integers(1, 4))), 1)
+    return commands.DeclareQueue(
+        queue, commands.Placement(draw(st.integers(0, 5)), tuple(sorted(draw(st.sets(st.integers(1, 4))))), 1)
+    )
 
 
 bindings = st.builds(Binding, vhosts, sources, st.sampled_from(ResourceKind), names, keys, arguments)
@@ -84,26 +92,26 @@ exchanges = st.builds(
 )
 any_command = st.one_of(
     queues(),
-    st.builds(commands.declare_exchange, exchanges),
-    st.builds(commands.bind, bindings, connections),
-    st.builds(commands.bind, bindings, connections),
-    st.builds(commands.unbind, bindings, connections),
-    st.builds(commands.delete_queue, vhosts, names, st.one_of(st.none(), st.integers(1, 9))),
-    st.builds(commands.delete_exchange, vhosts, names, st.booleans()),
-    st.builds(commands.delete_queues_of_connection, connections),
-    st.builds(commands.node_started, st.integers(1, 4), st.integers(10, 12)),
-    st.builds(commands.node_gone, st.integers(1, 4), st.integers(10, 12)),
-    st.builds(commands.node_lost, st.integers(1, 4), st.integers(10, 12)),
-    st.builds(commands.set_vhost, vhosts, st.text(max_size=3)),
-    st.just(commands.delete_vhost("other")),
-    st.builds(commands.set_user, names, st.sampled_from([None, HASH, ""]), st.just(["monitoring"])),
-    st.builds(commands.delete_user, names),
-    st.builds(commands.set_permissions, names, vhosts, patterns, patterns, patterns),
-    st.builds(commands.clear_permissions, names, vhosts),
-    st.builds(commands.add_node, names, st.just({"amqp": "x"}), st.one_of(st.none(), st.integers(1, 6))),
-    st.builds(commands.remove_node, st.integers(1, 6)),
+    st.builds(commands.DeclareExchange, exchanges),
+    st.builds(commands.Bind, bindings, connections),
+    st.builds(commands.Bind, bindings, connections),
+    st.builds(commands.Unbind, bindings, connections),
+    st.builds(commands.DeleteQueue, vhosts, names, st.one_of(st.none(), st.integers(1, 9))),
+    st.builds(commands.DeleteExchange, vhosts, names, st.booleans()),
+    st.builds(commands.DeleteQueuesOfConnection, connections),
+    st.builds(commands.NodeStarted, st.integers(1, 4), st.integers(10, 12)),
+    st.builds(commands.NodeGone, st.integers(1, 4), st.integers(10, 12)),
+    st.builds(commands.NodeLost, st.integers(1, 4), st.integers(10, 12)),
+    st.builds(commands.SetVhost, vhosts, st.text(max_size=3)),
+    st.just(commands.DeleteVhost("other")),
+    st.builds(commands.SetUser, names, st.sampled_from([None, HASH, ""]), st.just(["monitoring"])),
+    st.builds(commands.DeleteUser, names),
+    st.builds(commands.SetPermissions, names, vhosts, st.builds(Permission, patterns, patterns, patterns)),
+    st.builds(commands.ClearPermissions, names, vhosts),
+    st.builds(commands.AddNode, names, st.just({"amqp": "x"}), st.one_of(st.none(), st.integers(1, 6))),
+    st.builds(commands.RemoveNode, st.integers(1, 6)),
     st.builds(
-        commands.set_replicas, vhosts, names, st.integers(1, 5), st.lists(st.integers(1, 4), max_size=3)
+        commands.SetReplicas, vhosts, names, st.integers(1, 5), st.lists(st.integers(1, 4), max_size=3)
     ),
 )
 
@@ -150,9 +158,9 @@ def test_replicas_converge_for_any_commands(command_list: list[Command], data: s
             restored.restore(replica.snapshot())
             assert restored.snapshot() == replica.snapshot()
             replica = restored
-        first = replica.apply(commands.decode_command(payload))
+        first = replica.apply(commands.decode_proposal(payload))
         before = replica.snapshot()
-        duplicate = replica.apply(commands.decode_command(payload))
+        duplicate = replica.apply(commands.decode_proposal(payload))
         assert replica.snapshot() == before
         assert (duplicate.is_duplicate, duplicate.events) == (True, ())
         assert (str(duplicate.error), duplicate.value) == (str(first.error), first.value)
@@ -238,66 +246,10 @@ def test_unreadable_snapshot_is_rejected_and_changes_nothing(data: bytes, text: 
     assert metadata.snapshot() == before
 
 
-def test_an_unknown_command_stops_the_node() -> None:
-    """Skipping a command that other nodes apply would make this replica diverge permanently."""
-    with pytest.raises(UnknownCommand, match="'fly' is unknown: this node is too old"):
-        Metadata().apply({"op": "fly", "id": [1, 1]})
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        {"op": "declare_queue"},
-        {"op": "bind", "vhost": 5},
-        {"op": "node_started", "node": True, "boot": 1},
-        {"op": "set_replicas", "vhost": "/", "name": "q", "group": 1, "replicas": ["1"]},
-        {"op": "add_node", "name": "x", "addresses": {"amqp": 5}},
-        {"op": "delete_queue", "vhost": "/", "name": "q", "reason": "boredom"},
-    ],
-)
-def test_malformed_command_is_rejected_deterministically(command: Command) -> None:
-    metadata = Cluster().metadata
-    before = metadata.snapshot()
-    assert "malformed metadata command" in str(metadata.apply(command).error)
-    assert metadata.snapshot() == before
-
-
-json_values = st.recursive(
-    st.one_of(
-        st.none(), st.booleans(), st.integers(), st.text(max_size=3), st.sampled_from(["/", "a", "$decimal"])
-    ),
-    lambda inner: st.one_of(
-        st.lists(inner, max_size=3),
-        st.dictionaries(
-            st.sampled_from(["$bytes", "$decimal", "$time", "$table", "nodes"]), inner, max_size=2
-        ),
-    ),
-)
-
-
-@pytest.mark.integration
-@settings(max_examples=150, deadline=None)
-@given(any_command, st.data())
-def test_command_with_arbitrary_field_is_rejected_or_applied(command: Command, data: st.DataObject) -> None:
-    """A malformed command from a peer must not crash every node in the cluster."""
-    metadata = Cluster().metadata
-    field = data.draw(st.sampled_from([*command, "id", "low"]).filter(lambda key: key != "op"))
-    before = metadata.snapshot()
-    result = metadata.apply({**commands.with_request_id(command, 5, 1), field: data.draw(json_values)})
-    if result.error is not None:
-        assert result.events == ()
-        # only the session's cached result may change
-        metadata.state.result_cache = Cluster().metadata.state.result_cache
-        assert metadata.snapshot() == before
-    restored = Metadata()
-    restored.restore(metadata.snapshot())
-    assert restored.snapshot() == metadata.snapshot()
-
-
 @pytest.mark.parametrize("payload", [b"", b"5", b"{}", b'{"op": 5}', b"\x80"])
 def test_decoding_invalid_payload_fails(payload: bytes) -> None:
-    with pytest.raises(ValueError, match=".+"):
-        commands.decode_command(payload)
+    with pytest.raises(commands.UnknownCommand):
+        commands.decode_proposal(payload)
 
 
 def test_generation_increments_on_changes_that_affect_routing(cluster: Cluster) -> None:
@@ -307,40 +259,40 @@ def test_generation_increments_on_changes_that_affect_routing(cluster: Cluster) 
         return cluster.metadata.generation > before
 
     binding = Binding("/", "amq.topic", ResourceKind.EXCHANGE, "amq.fanout", "k")
-    assert increments_generation(commands.bind(binding, "1"))
-    assert not increments_generation(commands.bind(binding, "1"))
-    assert increments_generation(commands.unbind(binding, "1"))
-    assert increments_generation(commands.set_user("ann", HASH))
-    assert not increments_generation(commands.set_user("ann", HASH))
-    assert not increments_generation(commands.add_node("node4", {}))
+    assert increments_generation(commands.Bind(binding, "1"))
+    assert not increments_generation(commands.Bind(binding, "1"))
+    assert increments_generation(commands.Unbind(binding, "1"))
+    assert increments_generation(commands.SetUser("ann", HASH))
+    assert not increments_generation(commands.SetUser("ann", HASH))
+    assert not increments_generation(commands.AddNode("node4", {}))
 
 
 def test_bootstrap_happens_once(cluster: Cluster) -> None:
     before = cluster.metadata.state.users
-    assert cluster.commit(commands.bootstrap("test", "root", HASH, NODES)).value == {"created": False}
-    refused = cluster.commit(commands.bootstrap("another", "root", HASH, NODES))
+    assert cluster.commit(bootstrap("test", "root", HASH, NODES)).value == {"created": False}
+    refused = cluster.commit(bootstrap("another", "root", HASH, NODES))
     assert "cannot bootstrap cluster 'another': this cluster is already 'test'" in str(refused.error)
     assert cluster.metadata.state.users == before
 
 
 def test_add_and_remove_nodes(cluster: Cluster) -> None:
-    assert cluster.commit(commands.add_node("node4", {})).value == 4
-    assert cluster.commit(commands.add_node("node4", {"amqp": "here"}, 4)).value == 4
-    assert "name 'node4' is taken by node 4" in str(cluster.commit(commands.add_node("node4", {})).error)
-    assert cluster.commit(commands.remove_node(4)).error is None
-    assert "node IDs cannot be reused" in str(cluster.commit(commands.add_node("again", {}, 4)).error)
-    assert cluster.commit(commands.add_node("node4", {})).value == 5
-    assert str(cluster.commit(commands.remove_node(9)).error) == "404 NOT_FOUND - no node 9 in the cluster"
+    assert cluster.commit(commands.AddNode("node4", {})).value == 4
+    assert cluster.commit(commands.AddNode("node4", {"amqp": "here"}, 4)).value == 4
+    assert "name 'node4' is taken by node 4" in str(cluster.commit(commands.AddNode("node4", {})).error)
+    assert cluster.commit(commands.RemoveNode(4)).error is None
+    assert "node IDs cannot be reused" in str(cluster.commit(commands.AddNode("again", {}, 4)).error)
+    assert cluster.commit(commands.AddNode("node4", {})).value == 5
+    assert str(cluster.commit(commands.RemoveNode(9)).error) == "404 NOT_FOUND - no node 9 in the cluster"
 
 
 def test_a_node_with_replicas_cannot_be_removed(cluster: Cluster) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0, replicas=(1, 2))
-    cluster.commit(commands.declare_queue(queue))
-    refused = cluster.commit(commands.remove_node(2))
+    cluster.commit(commands.DeclareQueue(queue))
+    refused = cluster.commit(commands.RemoveNode(2))
     assert "node 2 still has replicas of 1 queues: move them first" in str(refused.error)
-    moved = cluster.commit(commands.set_replicas("/", "q", 1, [1, 3]))
+    moved = cluster.commit(commands.SetReplicas("/", "q", 1, [1, 3]))
     assert [type(event) for event in moved.events] == [QueueChanged]
-    assert cluster.commit(commands.remove_node(2)).error is None
+    assert cluster.commit(commands.RemoveNode(2)).error is None
 
 
 @pytest.mark.parametrize(
@@ -356,65 +308,61 @@ def test_invalid_replica_sets_are_rejected(
     cluster: Cluster, group: int, replicas: list[int], text: str
 ) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0, replicas=(1, 2))
-    cluster.commit(commands.declare_queue(queue))
-    assert text in str(cluster.commit(commands.set_replicas("/", "q", group, replicas)).error)
+    cluster.commit(commands.DeclareQueue(queue))
+    assert text in str(cluster.commit(commands.SetReplicas("/", "q", group, replicas)).error)
 
 
 def test_node_restart_drops_transient_queues_and_stale_commands(cluster: Cluster) -> None:
     state = cluster.metadata.state
-    cluster.commit(commands.node_started(2, 20))
+    cluster.commit(commands.NodeStarted(2, 20))
     for name, home in (("here", 2), ("there", 3)):
         queue = QueueInfo("/", name, False, False, None, {}, 0, home=home)
-        cluster.metadata.apply(commands.with_request_id(commands.declare_queue(queue), 20, home))
-    restarted = cluster.commit(commands.node_started(2, 21))
+        cluster.metadata.apply(commands.Proposal(commands.DeclareQueue(queue), 20, home))
+    restarted = cluster.commit(commands.NodeStarted(2, 21))
     deleted = [event for event in restarted.events if isinstance(event, QueueDeleted)]
     assert [(event.info.name, event.reason) for event in deleted] == [("here", Reason.NODE_GONE)]
     assert cluster.queue("there") is not None
     assert state.nodes[2].boot == 21
 
-    late = commands.with_request_id(
-        commands.declare_queue(QueueInfo("/", "late", False, False, None, {}, 0, home=2)), 20, 9
+    late = commands.Proposal(
+        commands.DeclareQueue(QueueInfo("/", "late", False, False, None, {}, 0, home=2)), 20, 9
     )
     assert "was not applied: the node process that sent it" in str(cluster.metadata.apply(late).error)
     assert cluster.queue("late") is None
-    assert cluster.commit(commands.node_gone(2, 20)).events == ()
-    assert cluster.commit(commands.node_gone(2, 21)).error is None
+    assert cluster.commit(commands.NodeGone(2, 20)).events == ()
+    assert cluster.commit(commands.NodeGone(2, 21)).error is None
 
 
 def test_vhosts(cluster: Cluster) -> None:
-    assert cluster.commit(commands.set_vhost("v", "first")).value == {"created": True}
-    assert cluster.commit(commands.set_vhost("v", "second")).value == {"created": False}
+    assert cluster.commit(commands.SetVhost("v", "first")).value == {"created": True}
+    assert cluster.commit(commands.SetVhost("v", "second")).value == {"created": False}
     assert cluster.metadata.state.vhosts["v"].description == "second"
     queue = QueueInfo("v", "q", True, False, None, {}, 0, replicas=(1,))
-    cluster.commit(commands.declare_queue(queue))
-    cluster.commit(commands.bind(Binding("v", "amq.topic", ResourceKind.QUEUE, "q", "#"), "1"))
-    events = cluster.commit(commands.delete_vhost("v")).events
+    cluster.commit(commands.DeclareQueue(queue))
+    cluster.commit(commands.Bind(Binding("v", "amq.topic", ResourceKind.QUEUE, "q", "#"), "1"))
+    events = cluster.commit(commands.DeleteVhost("v")).events
     assert [event.reason for event in events if isinstance(event, QueueDeleted)] == [Reason.VHOST_DELETED]
     assert events[-1] == VHostDeleted("v")
-    assert str(cluster.commit(commands.delete_vhost("v")).error) == "530 NOT_ALLOWED - vhost v not found"
+    assert str(cluster.commit(commands.DeleteVhost("v")).error) == "530 NOT_ALLOWED - vhost v not found"
     for name in ("", "v" * 256):
-        assert cluster.commit(commands.set_vhost(name)).error is not None
+        assert cluster.commit(commands.SetVhost(name)).error is not None
 
 
 def test_set_user_preserves_omitted_fields(cluster: Cluster) -> None:
     users = cluster.metadata.state.users
-    cluster.commit(commands.set_user("ann", HASH, ["operator"]))
-    cluster.commit(commands.set_user("ann", tags=["monitoring"]))
+    cluster.commit(commands.SetUser("ann", HASH, ["operator"]))
+    cluster.commit(commands.SetUser("ann", tags=["monitoring"]))
     assert (users["ann"].password_hash, users["ann"].tags) == (HASH, ("monitoring",))
-    cluster.commit(commands.set_user("ann", ""))
+    cluster.commit(commands.SetUser("ann", ""))
     assert (users["ann"].password_hash, users["ann"].tags) == ("", ("monitoring",))
-    for build_command in (
-        lambda: commands.set_user("ann", "plain"),
-        lambda: commands.bootstrap("new", "ann", "plain"),
-    ):
-        with pytest.raises(ValueError, match="not a password hash"):
-            build_command()
-    assert str(cluster.commit(commands.delete_user("bob")).error) == "404 NOT_FOUND - no user 'bob'"
+    with pytest.raises(ValueError, match="not a password hash"):
+        commands.SetUser("ann", "plain").validate()
+    assert str(cluster.commit(commands.DeleteUser("bob")).error) == "404 NOT_FOUND - no user 'bob'"
 
 
 def test_replicated_queue_requires_a_live_node(cluster: Cluster) -> None:
     queue = QueueInfo("/", "q", True, False, None, {}, 0)
-    refused = cluster.commit(commands.declare_queue(queue, 3, [7], 1))
+    refused = cluster.commit(commands.DeclareQueue(queue, commands.Placement(3, (7,), 1)))
     assert "no node in the cluster is available to host a replica of the queue" in str(refused.error)
 
 
@@ -429,7 +377,9 @@ def test_unexpected_exception_rejects_command_as_internal_error(monkeypatch: pyt
     def change(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
         raise exception
 
-    monkeypatch.setattr("brokers.embedded.engine.core.metadata.state_machine.CHANGES", {"set_user": change})
-    result = Metadata().apply({"op": "set_user"})
+    monkeypatch.setattr(
+        "brokers.embedded.engine.core.metadata.state_machine.CHANGES", {commands.SetUser: change}
+    )
+    result = Metadata().apply(commands.SetUser("ann"))
     assert result.error is not None
     assert (result.error.code, result.error.__cause__) == (541, exception)

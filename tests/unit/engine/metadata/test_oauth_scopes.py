@@ -13,6 +13,7 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER, Pr
 from brokers.embedded.engine.core.metadata.handlers import decide
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from tests.unit.engine.metadata.support import HASH, Cluster
 
@@ -78,7 +79,7 @@ def test_a_token_inherits_nothing_from_an_internal_user(user: str) -> None:
 @pytest.mark.parametrize("scope", ["read:*/*", f"read:{CONSOLE_USER}*/*"])
 def test_no_scope_opens_a_virtual_host_of_the_console(vhost: str, scope: str) -> None:
     cluster = Cluster()
-    cluster.commit(commands.set_vhost(vhost))
+    cluster.commit(commands.SetVhost(vhost))
     with pytest.raises(AmqpError, match="access to vhost"):
         cluster.metadata.check_open(token(scope), vhost)
 
@@ -111,9 +112,9 @@ def test_topic_permissions_cannot_be_bypassed(
     admin = cluster.client()
     admin.ok(m.QueueDeclare("q", durable=True))
     admin.ok(m.ExchangeDeclare("events", type_, arguments={"x-delayed-type": "topic"}))
-    cluster.commit(commands.set_user("ann", HASH))
-    cluster.commit(commands.set_permissions("ann", "/", ".*", ".*", ".*"))
-    cluster.commit(commands.set_topic_permissions("ann", "/", "events", r"^ann\.", r"^ann\."))
+    cluster.commit(commands.SetUser("ann", HASH))
+    cluster.commit(commands.SetPermissions("ann", "/", Permission(".*", ".*", ".*")))
+    cluster.commit(commands.SetTopicPermissions("ann", "/", "events", TopicPermission(r"^ann\.", r"^ann\.")))
 
     decision = decide(cluster.metadata, replace(admin.context, user=user), method)
     assert (isinstance(decision, AmqpError) and decision.code) == (False if is_allowed else 403)
@@ -127,9 +128,11 @@ def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool
     cluster = Cluster()
     admin = cluster.client()
     admin.ok(m.QueueDeclare("q", durable=True))
-    cluster.commit(commands.set_user(name, HASH))
-    cluster.commit(commands.set_permissions(name, "/", ".*", ".*", ".*"))
-    cluster.commit(commands.set_topic_permissions(name, "/", "amq.topic", "", r"^user\.{username}\."))
+    cluster.commit(commands.SetUser(name, HASH))
+    cluster.commit(commands.SetPermissions(name, "/", Permission(".*", ".*", ".*")))
+    cluster.commit(
+        commands.SetTopicPermissions(name, "/", "amq.topic", TopicPermission("", r"^user\.{username}\."))
+    )
     bind = m.QueueBind("q", "amq.topic", f"user.{name}.x")
     for user in (name, token("write:*/q", "read:*/amq.topic/user.{name}.*", name=name)):
         decision = decide(cluster.metadata, replace(admin.context, user=user), bind)
@@ -145,10 +148,10 @@ def test_a_substituted_value_is_not_a_topic_wildcard(name: str, is_allowed: bool
 )
 def test_a_topic_permission_applies_to_an_exchange_that_does_not_exist_yet(method: m.Method) -> None:
     cluster = Cluster()
-    cluster.commit(commands.set_user("ann", HASH))
-    cluster.commit(commands.set_permissions("ann", "/", ".*", ".*", ".*"))
+    cluster.commit(commands.SetUser("ann", HASH))
+    cluster.commit(commands.SetPermissions("ann", "/", Permission(".*", ".*", ".*")))
     ann = cluster.client("connection-2", "ann")
     for user in ("ann", token("configure:*/*", "read:*/*", "write:*/*")):
         assert not isinstance(decide(cluster.metadata, replace(ann.context, user=user), method), AmqpError)
-    cluster.commit(commands.set_topic_permissions("ann", "/", "events", r"^ann\.", ""))
+    cluster.commit(commands.SetTopicPermissions("ann", "/", "events", TopicPermission(r"^ann\.", "")))
     assert "access to all topics" in ann.refused(method)

@@ -27,11 +27,11 @@ from brokers.embedded.engine.core.metadata.parameters import (
     Parameter,
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.core.metadata.topology import NodeInfo
+from brokers.embedded.engine.core.metadata.topology import NodeInfo, Permission, TopicPermission
 from brokers.embedded.engine.management.definitions import export
 from brokers.embedded.engine.management.dry_run import DryRun
 from brokers.embedded.engine.node.listeners.event_headers import change_events
-from tests.unit.engine.metadata.support import HASH
+from tests.unit.engine.metadata.support import HASH, bootstrap
 from tests.unit.engine.metadata.test_site import apply, new_site, synchronize
 
 REMOTE = "amqps://app:hunter2@east/%2F?heartbeat=5&password=hunter2&token=hunter2"
@@ -45,7 +45,7 @@ def site() -> Metadata:
 
 
 def store(site: Metadata, value: object, author: Author | None = ANN, component: str = SHOVEL) -> Parameter:
-    apply(site, commands.set_parameter(admit_parameter(site.state, "/", component, "link", value, author)))
+    apply(site, commands.SetParameter(admit_parameter(site.state, "/", component, "link", value, author)))
     return site.state.vhost("/").parameters[component, "link"]
 
 
@@ -106,8 +106,12 @@ def test_current_keys_win_over_legacy_keys() -> None:
 
 def test_representations_and_events_have_no_password(site: Metadata) -> None:
     parameter = store(site, VALUE)
-    changes = commands.set_parameter(parameter), commands.delete_parameter("/", SHOVEL, "link")
-    events = dict(event for change in changes for event in change_events(change, apply(site, change), {}))
+    changes = commands.SetParameter(parameter), commands.DeleteParameter("/", SHOVEL, "link")
+    events = dict(
+        event
+        for change in changes
+        for event in change_events(commands.Proposal(change), apply(site, change), {})
+    )
     assert list(events) == ["parameter.set", "parameter.cleared"]
     assert "hunter2" not in repr([events, parameter, parse_shovel(VALUE), AmqpUri.parse(REMOTE)])
 
@@ -141,11 +145,11 @@ def test_only_the_owner_can_use_an_upstream(site: Metadata) -> None:
 def test_users_with_the_same_name_share_no_permissions(site: Metadata) -> None:
     with pytest.raises(AmqpError, match="internal user"):
         store(site, VALUE, ANN._replace(is_internal=False))
-    apply(site, commands.set_user("ann", tags=["policymaker"]))
+    apply(site, commands.SetUser("ann", tags=["policymaker"]))
     store(site, VALUE)
-    apply(site, commands.delete_user("ann"), commands.set_user("ann"))
+    apply(site, commands.DeleteUser("ann"), commands.SetUser("ann"))
     assert [parameter.owner for parameter in site.state.parameters()] == [NO_OWNER]
-    assert site.apply(commands.set_user(NO_OWNER)).error
+    assert site.apply(commands.SetUser(NO_OWNER)).error
 
 
 @pytest.mark.parametrize(
@@ -160,12 +164,15 @@ def test_users_with_the_same_name_share_no_permissions(site: Metadata) -> None:
 def test_link_outlives_its_owner_only_if_that_lifts_no_limit(
     site: Metadata, tag: str, read: str, has_topic_limit: bool, heir: str | None
 ) -> None:
-    scope = {"user": "ann", "vhost": "/", "write": ".*", "read": read}
-    apply(site, commands.set_user("ann", tags=[tag]), {"op": "set_permissions", "configure": ".*", **scope})
+    apply(
+        site,
+        commands.SetUser("ann", tags=[tag]),
+        commands.SetPermissions("ann", "/", Permission(".*", ".*", read)),
+    )
     if has_topic_limit:
-        apply(site, {"op": "set_topic_permissions", "exchange": "amq.topic", **scope})
+        apply(site, commands.SetTopicPermissions("ann", "/", "amq.topic", TopicPermission(".*", read)))
     store(site, VALUE)
-    apply(site, commands.delete_user("ann"))
+    apply(site, commands.DeleteUser("ann"))
     assert [parameter.owner for parameter in site.state.parameters()] == [heir]
 
 
@@ -186,7 +193,7 @@ def test_import_gives_no_password_to_the_user_who_overwrote_the_link(
 ) -> None:
     store(site, VALUE | {"src-uri": "amqp://east"})
     admitted = admit_parameter(site.state, "/", SHOVEL, "link", VALUE)
-    apply(site, commands.set_parameter(assign_imported_owner(site.state, admitted, named)))
+    apply(site, commands.SetParameter(assign_imported_owner(site.state, admitted, named)))
     assert [parameter.owner for parameter in site.state.parameters()] == [owner]
     with pytest.raises(AmqpError, match="enter the password"):
         store(site, mask_value(VALUE))
@@ -196,9 +203,7 @@ def test_exports_omit_the_private_resources_of_links() -> None:
     private, binding = {"x-internal-purpose": "shovel"}, {"source": "amq.topic", "destination_type": "queue"}
     queues = [{"vhost": "/", "name": "own", "arguments": private}, {"vhost": "/", "name": "orders"}]
     bindings = [{"vhost": "/", "destination": name, **binding} for name in ("own", "orders")]
-    target = DryRun(
-        commands.bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False
-    )
+    target = DryRun(bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False)
     definitions: Any = {"queues": queues, "bindings": bindings}
     assert without_link_resources(definitions) == {"queues": queues[1:], "bindings": bindings[1:]}
     asyncio.run(target.call("import_definitions", {"definitions": definitions}))
@@ -211,11 +216,11 @@ def test_exports_omit_the_private_resources_of_links() -> None:
 def test_snapshots_and_standbys_follow_every_change(site: Metadata) -> None:
     replica, standby, empty_size = Metadata(), new_site(role="standby"), site.state.vhost("/").size
     for change in (
-        commands.set_parameter(Parameter("/", SHOVEL, "link", VALUE, "ann")),
-        commands.pause_link("/", SHOVEL, "link", True),
-        commands.restart_link("/", SHOVEL, "link"),
-        commands.delete_user("ann"),
-        commands.delete_parameter("/", SHOVEL, "link"),
+        commands.SetParameter(Parameter("/", SHOVEL, "link", VALUE, "ann")),
+        commands.PauseLink("/", SHOVEL, "link", True),
+        commands.RestartLink("/", SHOVEL, "link"),
+        commands.DeleteUser("ann"),
+        commands.DeleteParameter("/", SHOVEL, "link"),
     ):
         assert ParametersChanged("/") in apply(site, change).events
         assert ParametersChanged("/") in replica.restore(site.snapshot())
@@ -231,9 +236,7 @@ def test_restored_links_keep_their_owner_and_are_paused(
 ) -> None:
     store(site, VALUE)
     saved = mask_definitions(export(site.state)) if is_masked else export(site.state)
-    target = DryRun(
-        commands.bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False
-    )
+    target = DryRun(bootstrap("c", "", HASH, [NodeInfo(1, "n")]), "classic", has_other_definitions=False)
     asyncio.run(target.call("import_definitions", {"definitions": saved, "overwrite": overwrite}))
     rows: Any = asyncio.run(target.call("list_parameters", {}))
     assert [(row["owner"], row["is_paused"]) for row in rows] == [("ann", not overwrite)]

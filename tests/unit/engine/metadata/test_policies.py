@@ -10,7 +10,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import PoliciesChanged
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish
 from brokers.embedded.engine.core.metadata.policies import Policy, merge_policies, policy_definition
-from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.topology import Permission, QueueInfo, TopicPermission
 from tests.unit.engine.metadata.support import HASH, Client, Cluster
 
 
@@ -27,7 +27,7 @@ def definition(cluster: Cluster, queue: QueueInfo) -> dict[str, object]:
 
 def set_policy(cluster: Cluster, name: str, pattern: str, operator: bool = False, **options: object) -> None:
     policy = Policy(name, pattern, **options)  # type: ignore[arg-type]
-    assert cluster.commit(commands.set_policy("/", policy, operator)).error is None
+    assert cluster.commit(commands.SetPolicy("/", policy, operator)).error is None
 
 
 def test_highest_priority_matching_policy_applies(cluster: Cluster, client: Client) -> None:
@@ -36,7 +36,7 @@ def test_highest_priority_matching_policy_applies(cluster: Cluster, client: Clie
     set_policy(cluster, "high", "eu$", priority=5, definition={"max-length": 5})
     set_policy(cluster, "other", "us$", priority=9, definition={"max-length": 9})
     assert definition(cluster, queue) == {"max-length": 5}
-    assert cluster.commit(commands.delete_policy("/", "high")).error is None
+    assert cluster.commit(commands.DeletePolicy("/", "high")).error is None
     assert definition(cluster, queue) == {"max-length": 1}
 
 
@@ -71,9 +71,9 @@ def test_only_actual_changes_emit_events(cluster: Cluster) -> None:
     before = len(cluster.events)
     set_policy(cluster, "p", ".*", definition={"max-length": 1})
     assert len(cluster.events) == before
-    cluster.commit(commands.delete_policy("/", "p"))
+    cluster.commit(commands.DeletePolicy("/", "p"))
     assert cluster.events[before:] == [PoliciesChanged("/")]
-    error = cluster.commit(commands.delete_policy("/", "p")).error
+    error = cluster.commit(commands.DeletePolicy("/", "p")).error
     assert error is not None
     assert error.code == 404
 
@@ -94,7 +94,7 @@ def test_only_actual_changes_emit_events(cluster: Cluster) -> None:
 )
 def test_invalid_policy_is_rejected(policy: Policy, operator: bool) -> None:
     with pytest.raises(AmqpError) as error:
-        commands.set_policy("/", policy, operator)
+        commands.SetPolicy("/", policy, operator).validate()
     assert error.value.code == 406
 
 
@@ -110,8 +110,8 @@ def test_policies_and_limits_survive_snapshot(cluster: Cluster, client: Client) 
     queue = declare_queue(cluster, client, "q")
     set_policy(cluster, "p", ".*", definition={"max-length": 7})
     set_policy(cluster, "o", ".*", True, definition={"max-length": 3})
-    cluster.commit(commands.set_vhost_limits("/", {"max-queues": 1}))
-    cluster.commit(commands.set_topic_permissions("guest", "/", "amq.topic", "^a", "^b"))
+    cluster.commit(commands.SetVhostLimits("/", {"max-queues": 1}))
+    cluster.commit(commands.SetTopicPermissions("guest", "/", "amq.topic", TopicPermission("^a", "^b")))
     digest = cluster.metadata.digest()
     cluster.metadata.restore(cluster.metadata.snapshot())
     assert cluster.metadata.digest() == digest
@@ -123,25 +123,27 @@ def test_policies_and_limits_survive_snapshot(cluster: Cluster, client: Client) 
 
 def test_vhost_max_queues_limit(cluster: Cluster, client: Client) -> None:
     declare_queue(cluster, client, "one")
-    cluster.commit(commands.set_vhost_limits("/", {"max-queues": 1}))
+    cluster.commit(commands.SetVhostLimits("/", {"max-queues": 1}))
     assert client.refused(m.QueueDeclare(queue="two", durable=True)) == (
         "406 PRECONDITION_FAILED - cannot declare queue 'two': queue limit in vhost '/' (1) is reached"
     )
     client.ok(m.QueueDeclare(queue="one", durable=True))
-    cluster.commit(commands.set_vhost_limits("/", {}))
+    cluster.commit(commands.SetVhostLimits("/", {}))
     client.ok(m.QueueDeclare(queue="two", durable=True))
 
 
 @pytest.mark.parametrize("limits", [{"max-sockets": 1}, {"max-queues": "1"}, {"max-queues": True}])
 def test_unknown_limits_are_rejected(limits: dict[str, int]) -> None:
     with pytest.raises(AmqpError):
-        commands.set_vhost_limits("/", limits)
+        commands.SetVhostLimits("/", limits).validate()
 
 
 def test_topic_permissions(cluster: Cluster, client: Client) -> None:
-    cluster.commit(commands.set_user("anna", HASH))
-    cluster.commit(commands.set_permissions("anna", "/", ".*", ".*", ".*"))
-    cluster.commit(commands.set_topic_permissions("anna", "/", "amq.topic", r"^{username}\.", "^news"))
+    cluster.commit(commands.SetUser("anna", HASH))
+    cluster.commit(commands.SetPermissions("anna", "/", Permission(".*", ".*", ".*")))
+    cluster.commit(
+        commands.SetTopicPermissions("anna", "/", "amq.topic", TopicPermission(r"^{username}\.", "^news"))
+    )
     anna = cluster.client("connection-2", "anna")
     anna.ok(m.QueueDeclare(queue="q", durable=True))
 
@@ -157,18 +159,18 @@ def test_topic_permissions(cluster: Cluster, client: Client) -> None:
 
     anna.ok(m.QueueBind(queue="q", exchange="amq.topic", routing_key="news.#"))
     assert anna.refused(m.QueueBind(queue="q", exchange="amq.topic", routing_key="#")).startswith("403")
-    cluster.commit(commands.clear_topic_permissions("anna", "/"))
+    cluster.commit(commands.ClearTopicPermissions("anna", "/"))
     anna.ok(m.QueueBind(queue="q", exchange="amq.topic", routing_key="#"))
 
 
 def test_topic_permissions_are_deleted_with_user_or_vhost(cluster: Cluster) -> None:
-    cluster.commit(commands.set_vhost("v"))
-    cluster.commit(commands.set_user("anna", HASH))
+    cluster.commit(commands.SetVhost("v"))
+    cluster.commit(commands.SetUser("anna", HASH))
     for vhost in ("/", "v"):
-        cluster.commit(commands.set_topic_permissions("anna", vhost, "amq.topic", "", ""))
-    cluster.commit(commands.delete_vhost("v"))
+        cluster.commit(commands.SetTopicPermissions("anna", vhost, "amq.topic", TopicPermission("", "")))
+    cluster.commit(commands.DeleteVhost("v"))
     assert list(cluster.metadata.state.topic_permissions["anna"]) == ["/"]
-    cluster.commit(commands.delete_user("anna"))
+    cluster.commit(commands.DeleteUser("anna"))
     assert cluster.metadata.state.topic_permissions == {}
 
 

@@ -322,7 +322,7 @@ def test_stale_delete_does_not_remove_recreated_queue(cluster: Cluster, client: 
     assert first is not None
     client.ok(m.QueueDelete(queue="q"))
     client.ok(m.QueueDeclare(queue="q"))
-    assert cluster.commit(commands.delete_queue("/", "q", first.group)).value == {"deleted": False}
+    assert cluster.commit(commands.DeleteQueue("/", "q", first.group)).value == {"deleted": False}
     assert cluster.queue("q") is not None
 
 
@@ -381,7 +381,7 @@ def test_closing_connection_deletes_its_exclusive_queues(cluster: Cluster, clien
     client.ok(m.QueueDeclare(queue="mine", exclusive=True))
     client.ok(m.QueueDeclare(queue="kept", durable=True))
     cluster.client("connection-2").ok(m.QueueDeclare(queue="theirs", exclusive=True))
-    result = cluster.commit(commands.delete_queues_of_connection("connection-1"))
+    result = cluster.commit(commands.DeleteQueuesOfConnection("connection-1"))
     assert [
         (event.info.name, event.reason) for event in result.events if isinstance(event, QueueDeleted)
     ] == [("mine", Reason.CONNECTION_CLOSED)]

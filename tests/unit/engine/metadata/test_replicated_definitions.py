@@ -14,9 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from brokers.embedded.engine.core.amqp.table import Timestamp
-from brokers.embedded.engine.core.messages.table_values import fields_to_json
 from brokers.embedded.engine.core.metadata import commands
-from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
+from brokers.embedded.engine.core.metadata.budget import MAX_REMOVED_BYTES, UNFINISHED
 from brokers.embedded.engine.core.metadata.changes import standby as standby_changes
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.parameters import Parameter
@@ -27,12 +26,20 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import (
     encode_queues,
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
-from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
+from brokers.embedded.engine.core.metadata.topology import (
+    Binding,
+    Exchange,
+    Permission,
+    QueueInfo,
+    ResourceKind,
+    TopicPermission,
+)
 from brokers.embedded.engine.standby.definitions import (
     MAX_ENTRY_BYTES,
     StandbyDefinitions,
     split_into_entries,
 )
+from tests.unit.engine.metadata.support import encode
 from tests.unit.engine.metadata.test_site import apply, new_site
 
 JSON_VALUES = (
@@ -66,7 +73,7 @@ class Standby:
 
     async def commit(self, command: Command) -> Any:
         while True:
-            self.results.append(result := apply(self.metadata, with_budget(command)))
+            self.results.append(result := apply(self.metadata, command, budget_bytes=MAX_REMOVED_BYTES))
             if result.value != UNFINISHED:
                 return result.value
 
@@ -86,9 +93,7 @@ class Standby:
 
 
 def set_policy(vhost: str, name: str, definition: Mapping[str, object], is_operator: bool = False) -> Command:
-    """Build the command without the validation, which another release may not have had."""
-    policy = fields_to_json(Policy(name, ".*", definition=definition))
-    return {"op": "set_policy", "vhost": vhost, "operator": is_operator, **policy}
+    return commands.SetPolicy(vhost, Policy(name, ".*", definition=definition), is_operator)
 
 
 def random_command(rng: random.Random) -> Command:
@@ -99,25 +104,25 @@ def random_command(rng: random.Random) -> Command:
     binding = Binding(vhost, pick("ab"), pick(list(ResourceKind)), name, "", table)
     parameter = Parameter(vhost, "shovel", name, {"x": value}, pick((user, None)), is_sealed=flag)
     choices: list[Command] = [
-        commands.set_vhost(vhost, name, [name], pick(("", "quorum"))),
-        commands.set_deletion_protection(vhost, flag),
-        {"op": "set_tracing", "vhost": vhost, "on": flag},
-        {"op": "set_vhost_limits", "vhost": vhost, "limits": {"max-connections": value}},
-        {"op": "set_user", "user": user, "tags": [name], "limits": {"max-channels": value}},
-        commands.delete_user(user),
-        commands.set_permissions(user, vhost, name, "", ""),
-        commands.set_topic_permissions(user, vhost, name, name, ""),
-        commands.set_global_parameter(name, value),
+        commands.SetVhost(vhost, name, [name], pick(("", "quorum"))),
+        commands.SetDeletionProtection(vhost, flag),
+        commands.SetTracing(vhost, flag),
+        commands.SetVhostLimits(vhost, {"max-connections": pick((-1, 0, 1))}),
+        commands.SetUser(user, None, [name], {"max-channels": pick((-1, 0, 1))}),
+        commands.DeleteUser(user),
+        commands.SetPermissions(user, vhost, Permission(name, "", "")),
+        commands.SetTopicPermissions(user, vhost, name, TopicPermission(name, "")),
+        commands.SetGlobalParameter(name, value),
         set_policy(vhost, name, table, flag),
-        commands.set_parameter(parameter, pick((True, False))),
-        commands.delete_parameter(vhost, "shovel", name),
-        commands.declare_exchange(
+        commands.SetParameter(parameter, pick((True, False))),
+        commands.DeleteParameter(vhost, "shovel", name),
+        commands.DeclareExchange(
             Exchange(vhost, name, pick(("direct", "headers")), True, flag, False, table)
         ),
-        commands.delete_exchange(vhost, name),
-        commands.declare_queue(QueueInfo("/", name, True, False, None, {}, 0, (1,))),
-        commands.bind(binding, ""),
-        commands.bind(binding, ""),
+        commands.DeleteExchange(vhost, name),
+        commands.DeclareQueue(QueueInfo("/", name, True, False, None, {}, 0, (1,))),
+        commands.Bind(binding, ""),
+        commands.Bind(binding, ""),
     ]
     return pick(choices)
 
@@ -125,7 +130,7 @@ def random_command(rng: random.Random) -> Command:
 def change_randomly(site: Metadata, rng: random.Random) -> None:
     before = set(encode_definitions(site.state))
     for _ in range(40):
-        result = site.apply(commands.decode_command(commands.encode_command(random_command(rng))))
+        result = site.apply(commands.decode_proposal(encode(commands.Proposal(random_command(rng)))))
         assert result.error is None or result.error.__cause__ is None
         after = set(encode_definitions(site.state))
         assert before == after or any(affects_standby(site.state, event) for event in result.events)
@@ -149,7 +154,7 @@ def test_values_that_python_considers_equal_are_replicated(old: object, new: obj
     for value in (old, new):
         apply(
             primary,
-            commands.set_parameter(Parameter("/", "shovel", "s", {"reconnect-delay": value})),
+            commands.SetParameter(Parameter("/", "shovel", "s", {"reconnect-delay": value})),
             set_policy("/", "p", {"x": value}),
         )
         assert standby.follow(primary) == ()
@@ -160,11 +165,11 @@ def test_values_that_python_considers_equal_are_replicated(old: object, new: obj
 
 def test_a_failure_is_named_and_retried_alone_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     primary, standby = new_site(), Standby(new_site())
-    apply(primary, commands.declare_queue(QueueInfo("/", "orders", True, False, None, {}, 0, (1,))))
+    apply(primary, commands.DeclareQueue(QueueInfo("/", "orders", True, False, None, {}, 0, (1,))))
     monkeypatch.setattr(standby_changes, "place_replicas", Mock(side_effect=KeyError))
     failure = 'add_queue {"vhost": "/", "name": "orders"}: internal error: KeyError'
     assert standby.follow(primary) == (failure,)
-    apply(primary, commands.set_user("app", ""))
+    apply(primary, commands.SetUser("app", ""))
     assert standby.follow(primary) == (failure,)
     assert [result.value for result in standby.results] == [{"failures": []}]
     assert "app" in standby.metadata.state.users
@@ -181,9 +186,17 @@ def test_a_failure_is_named_and_retried_alone_with_backoff(monkeypatch: pytest.M
 
 def test_an_unknown_kind_holds_back_no_other() -> None:
     primary, standby = new_site(), Standby(new_site())
-    apply(primary, commands.set_user("app", ""))
+    apply(primary, commands.SetUser("app", ""))
     [failure] = standby.follow(primary, b'{"op":"set_future"}')
     assert failure.startswith("set_future: this kind of definition is unknown")
+    assert "app" in standby.metadata.state.users
+
+
+def test_a_definition_with_an_unknown_field_is_not_removed() -> None:
+    primary, standby = new_site(), Standby(new_site())
+    apply(standby.metadata, commands.Replicate(1, [commands.SetUser("app", "")]))
+    [failure] = standby.follow(primary, b'{"future":1,"op":"set_user","user":"app"}')
+    assert failure.startswith("set_user: this kind of definition is unknown")
     assert "app" in standby.metadata.state.users
 
 
@@ -193,8 +206,8 @@ def test_an_exchange_with_many_bindings_is_replaced_in_steps() -> None:
     for site, type_ in ((primary, "direct"), (metadata, "topic")):
         apply(
             site,
-            commands.declare_exchange(Exchange("/", "a", type_)),
-            *(commands.bind(b, "") for b in bindings),
+            commands.DeclareExchange(Exchange("/", "a", type_)),
+            *(commands.Bind(b, "") for b in bindings),
         )
     standby = Standby(metadata)
     assert standby.follow(primary) == ()
@@ -206,9 +219,9 @@ def test_an_exchange_with_many_bindings_is_replaced_in_steps() -> None:
 
 
 def test_entries_are_limited_except_for_the_replacement_of_queues() -> None:
-    large = [commands.set_global_parameter(name, "x" * (MAX_ENTRY_BYTES // 2)) for name in "ab"]
-    retirements: list[Command] = [{"op": "retire_queue", "successor": group % 2} for group in range(300)]
+    large = [commands.SetGlobalParameter(name, "x" * (MAX_ENTRY_BYTES // 2)) for name in "ab"]
+    retirements = [commands.RetireQueue(group, group % 2) for group in range(300)]
     assert list(map(len, split_into_entries(large))) == [1, 1]
     assert list(map(len, split_into_entries(retirements))) == [150, 100, 50]
-    delayed = [*retirements[:200:2], commands.delete_exchange("/", "later")]
+    delayed = [*retirements[:200:2], commands.DeleteExchange("/", "later")]
     assert list(map(len, split_into_entries(delayed))) == [101]

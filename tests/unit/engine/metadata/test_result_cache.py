@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
-
+import msgspec
 import pytest
 
+from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata import result_cache as module
 from brokers.embedded.engine.core.metadata.result_cache import CachedResult, ResultCache, StaleCommand
 
@@ -58,11 +58,11 @@ def test_least_recently_used_process_is_evicted_first(monkeypatch: pytest.Monkey
     cache = ResultCache()
     for boot in (1, 2, 1, 3):
         cache.record(boot, boot + count_processes(cache), answer(boot))
-    assert [entry[0] for entry in cache.to_json()["open"]] == [1, 3]  # type: ignore[attr-defined]  # a list
+    assert list(cache.by_boot) == [1, 3]
 
 
 def count_processes(cache: ResultCache) -> int:
-    return len(cache.to_json()["open"])  # type: ignore[arg-type]  # a list
+    return len(cache.by_boot)
 
 
 def test_commands_from_ended_process_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,12 +81,11 @@ def test_commands_from_ended_process_are_rejected(monkeypatch: pytest.MonkeyPatc
 
 def test_json_round_trip() -> None:
     cache = ResultCache()
-    cache.record(5, 2, ([404, "NOT_FOUND - no", "channel"], None), low=1)
+    cache.record(5, 2, ((404, "NOT_FOUND - no", "channel"), None), low=1)
     cache.record(4, 1, answer({"created": True}))
     cache.end(9)
-    value = json.loads(json.dumps(cache.to_json()))
-    restored = ResultCache.from_json(value)
-    assert restored.to_json() == cache.to_json()
-    assert restored.find(5, 2) == ([404, "NOT_FOUND - no", "channel"], None)
+    restored = msgspec.convert(codec.parse(codec.encode(cache)), ResultCache, str_keys=True)
+    assert restored == cache
+    assert restored.find(5, 2) == ((404, "NOT_FOUND - no", "channel"), None)
     with pytest.raises(StaleCommand):
         restored.find(9, 1)

@@ -18,7 +18,7 @@ def set_policy(
     cluster: Cluster, name: str, priority: int = 0, operator: bool = False, **definition: object
 ) -> None:
     policy_keys = {key.replace("_", "-"): value for key, value in definition.items()}
-    cluster.commit(commands.set_policy("/", Policy(name, "^q", "queues", priority, policy_keys), operator))
+    cluster.commit(commands.SetPolicy("/", Policy(name, "^q", "queues", priority, policy_keys), operator))
 
 
 def settings_by_name(cluster: Cluster, name: str = "q") -> dict[str, Setting]:

@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, ReplicationProgress
-from brokers.embedded.engine.core.messages.table_values import fields_to_json
 from brokers.embedded.engine.core.metadata import commands, site_pair
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.passwords import hash_password
@@ -28,19 +27,24 @@ from brokers.embedded.engine.core.metadata.topology import (
     Binding,
     Exchange,
     NodeInfo,
+    Permission,
     QueueInfo,
     ResourceKind,
+    TopicPermission,
 )
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 from brokers.embedded.engine.standby.roles import SiteApi
+from tests.unit.engine.metadata.support import bootstrap, encode
 
-PLACE = {"size": 1, "nodes": [1], "local": 1}
+PLACE = commands.Placement(1, (1,), 1)
 BINDING = Binding("/", "amq.topic", ResourceKind.QUEUE, "orders", "#")
 
 
-def apply(metadata: Metadata, *pending: Command) -> Result:
+def apply(metadata: Metadata, *pending: Command, budget_bytes: int | None = None) -> Result:
     for command in pending:
-        result = metadata.apply(commands.decode_command(commands.encode_command(command)))
+        result = metadata.apply(
+            commands.decode_proposal(encode(commands.Proposal(command, budget_bytes=budget_bytes)))
+        )
         assert result.error is None
     return result
 
@@ -49,26 +53,19 @@ def new_site(user: str = "guest", **changes: object) -> Metadata:
     metadata = Metadata()
     apply(
         metadata,
-        commands.bootstrap("cluster", user, hash_password("secret", b"salt"), [NodeInfo(1, "node1")]),
+        bootstrap("cluster", user, hash_password("secret", b"salt"), [NodeInfo(1, "node1")]),
     )
     if changes:
         apply(metadata, commands.change_site(0, changes))
     return metadata
 
 
-def replicate(standby: Metadata, *pending: Command) -> None:
-    assert apply(standby, commands.replicate(standby.state.site.version, pending)).value == {"failures": []}
+def replicate(standby: Metadata, *pending: commands.DefinitionCommand) -> None:
+    assert apply(standby, commands.Replicate(standby.state.site.version, pending)).value == {"failures": []}
 
 
-def add_queue(vhost: str, name: str) -> Command:
-    return {
-        "op": "add_queue",
-        "vhost": vhost,
-        "name": name,
-        "type": "classic",
-        "arguments": {},
-        "place": PLACE,
-    }
+def add_queue(vhost: str, name: str) -> commands.AddQueue:
+    return commands.AddQueue(QueueInfo(vhost, name, True, False, None, {}, 0), PLACE)
 
 
 def synchronize(standby: Metadata, primary: Metadata) -> None:
@@ -86,34 +83,34 @@ def synchronize(standby: Metadata, primary: Metadata) -> None:
 
 def test_standby_follows_additions_changes_and_removals() -> None:
     primary, standby = new_site(), new_site("installer", role="standby")
-    apply(standby, commands.set_global_parameter("cluster_name", "second site"))
+    apply(standby, commands.SetGlobalParameter("cluster_name", "second site"))
     link = Binding("shop", "events", ResourceKind.EXCHANGE, "amq.topic", "#")
     apply(
         primary,
-        commands.set_vhost("shop"),
-        commands.set_vhost("old"),
-        commands.set_deletion_protection("old", True),
-        commands.set_global_parameter("cluster_name", "first site"),
-        commands.set_user("app", "", [], {"max-channels": 5}),
-        commands.set_user("leaver", ""),
-        commands.set_permissions("app", "shop", ".*", ".*", ".*"),
-        commands.set_permissions("leaver", "shop", ".*", ".*", ".*"),
-        commands.set_topic_permissions("app", "shop", "amq.topic", "a", "b"),
-        commands.set_policy("shop", Policy("limit", ".*", definition={"max-length": 5})),
-        commands.declare_exchange(Exchange("shop", "events", "topic")),
-        commands.bind(link, ""),
+        commands.SetVhost("shop"),
+        commands.SetVhost("old"),
+        commands.SetDeletionProtection("old", True),
+        commands.SetGlobalParameter("cluster_name", "first site"),
+        commands.SetUser("app", "", [], {"max-channels": 5}),
+        commands.SetUser("leaver", ""),
+        commands.SetPermissions("app", "shop", Permission(".*", ".*", ".*")),
+        commands.SetPermissions("leaver", "shop", Permission(".*", ".*", ".*")),
+        commands.SetTopicPermissions("app", "shop", "amq.topic", TopicPermission("a", "b")),
+        commands.SetPolicy("shop", Policy("limit", ".*", definition={"max-length": 5})),
+        commands.DeclareExchange(Exchange("shop", "events", "topic")),
+        commands.Bind(link, ""),
     )
     synchronize(standby, primary)
     apply(
         primary,
-        commands.set_deletion_protection("old", False),
-        commands.delete_vhost("old"),
-        commands.delete_user("leaver"),
-        commands.set_user("app", None, ["monitoring"], {"max-channels": -1}),
-        commands.delete_policy("shop", "limit"),
-        commands.delete_exchange("shop", "events"),
-        commands.declare_exchange(Exchange("shop", "events", "direct")),
-        commands.bind(link, ""),
+        commands.SetDeletionProtection("old", False),
+        commands.DeleteVhost("old"),
+        commands.DeleteUser("leaver"),
+        commands.SetUser("app", None, ["monitoring"], {"max-channels": -1}),
+        commands.DeletePolicy("shop", "limit"),
+        commands.DeleteExchange("shop", "events"),
+        commands.DeclareExchange(Exchange("shop", "events", "direct")),
+        commands.Bind(link, ""),
     )
     synchronize(standby, primary)
     state = standby.state
@@ -127,8 +124,8 @@ def test_deleted_vhost_with_queues_needs_no_further_commands() -> None:
     primary, standby = new_site(), new_site(role="standby")
     replicate(
         standby,
-        commands.set_vhost("old"),
-        commands.set_deletion_protection("old", True),
+        commands.SetVhost("old"),
+        commands.SetDeletionProtection("old", True),
         add_queue("old", "orders"),
     )
     for has_commands in (True, False):
@@ -145,9 +142,9 @@ def test_transient_queues_are_not_replicated() -> None:
     before = list(encode_definitions(primary.state))
     transient = QueueInfo("/", "orders", False, False, None, {}, 0, home=1)
     for command in (
-        commands.declare_queue(transient),
-        commands.bind(BINDING, ""),
-        commands.delete_queue("/", "orders"),
+        commands.DeclareQueue(transient),
+        commands.Bind(BINDING, ""),
+        commands.DeleteQueue("/", "orders"),
     ):
         events = apply(primary, command).events
         assert not any(affects_standby(primary.state, event) for event in events)
@@ -157,17 +154,17 @@ def test_transient_queues_are_not_replicated() -> None:
 @pytest.mark.parametrize("role", ["demoted", "standby", "promoting", "fenced"])
 def test_only_the_primary_changes_replicated_definitions(role: str) -> None:
     site = new_site(role=role)
-    error = site.apply(commands.set_user("intruder", "")).error
+    error = site.apply(commands.SetUser("intruder", "")).error
     assert error is not None
     assert "connect to the active site" in error.text
-    apply(site, commands.set_vhost(CONSOLE_VHOST), commands.set_drain(1, "leaders"))
+    apply(site, commands.SetVhost(CONSOLE_VHOST), commands.SetDrain(1, "leaders"))
 
 
 def test_change_of_an_outdated_site_is_rejected() -> None:
     site = new_site(role="standby")
     apply(site, commands.change_site(1, {"synced_at": 5}), commands.change_site(1, {"role": "promoting"}))
     assert site.apply(commands.change_site(1, {"synced_at": 6})).error is not None
-    assert site.apply(commands.replicate(1, [])).error is not None
+    assert site.apply(commands.Replicate(1, [])).error is not None
     restored = Metadata()
     restored.restore(site.snapshot())
     assert restored.state.site == site.state.site == Site(2, "promoting", synced_at=5)
@@ -179,11 +176,10 @@ def test_staging_queue_takes_over_the_name_and_the_bindings(is_rolled_back: bool
     replicate(
         standby,
         add_queue("/", "orders"),
-        commands.bind(BINDING, ""),
+        commands.Bind(BINDING, ""),
         add_queue(CONSOLE_VHOST, STAGING_PREFIX + "9"),
     )
-    retirement = {"group": 1, "successor": 2, "type": "quorum", "is_rolled_back": is_rolled_back}
-    replicate(standby, {"op": "retire_queue", **retirement})
+    replicate(standby, commands.RetireQueue(1, 2, "quorum", is_rolled_back))
     retained = {(1, ROLLBACK_VHOST, "1.orders")} if is_rolled_back else set()
     assert {(q.group, q.vhost, q.name) for q in standby.state.queues()} == {(2, "/", "orders"), *retained}
     assert list(standby.state.vhosts["/"].bindings) == [BINDING]
@@ -209,8 +205,8 @@ def test_promotion_deletes_the_staging_queues() -> None:
 def test_standby_retains_a_delay_queue_while_its_exchange_is_replaced(is_rolled_back: bool) -> None:
     standby = new_site(role="standby", is_primary_rolled_back=is_rolled_back)
     exchange = Exchange("/", "later", DELAYED_EXCHANGE_TYPE, arguments={"x-delayed-type": "topic"})
-    declaration = {"op": "declare_exchange", **fields_to_json(exchange), "place": PLACE}
-    deletion = commands.delete_exchange("/", "later")
+    declaration = commands.DeclareExchange(exchange, PLACE)
+    deletion = commands.DeleteExchange("/", "later")
     replicate(standby, declaration, deletion, declaration, deletion)
     assert [queue.group for queue in standby.state.queues()] == [1]
     apply(standby, commands.change_site(1, site_pair.promote(standby.state.site)))
@@ -221,8 +217,8 @@ def test_queue_that_is_declared_again_after_a_rollback_has_another_uid() -> None
     queues = []
     for boot in (1, 3):
         site = new_site()
-        declaration = commands.declare_queue(QueueInfo("/", "orders", True, False, None, {}, 0, (1,)))
-        apply(site, {**declaration, "id": [boot, 1]})
+        declaration = commands.DeclareQueue(QueueInfo("/", "orders", True, False, None, {}, 0, (1,)))
+        site.apply(commands.Proposal(declaration, boot, 1))
         site.restore(site.snapshot())
         queues.append(site.state.queue("/", "orders"))
     assert queues[0].group == queues[1].group

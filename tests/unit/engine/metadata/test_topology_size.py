@@ -28,15 +28,15 @@ Declaration = Callable[[str, str], Command]
 
 
 def queue(vhost: str, name: str, arguments: dict[str, str] = LARGE) -> Command:
-    return commands.declare_queue(QueueInfo(vhost, name, True, False, None, arguments, 0, (1,)))
+    return commands.DeclareQueue(QueueInfo(vhost, name, True, False, None, arguments, 0, (1,)))
 
 
 def exchange(vhost: str, name: str) -> Command:
-    return commands.declare_exchange(Exchange(vhost, name, "direct", arguments=LARGE))
+    return commands.DeclareExchange(Exchange(vhost, name, "direct", arguments=LARGE))
 
 
 def binding(vhost: str, key: str, arguments: dict[str, str] = LARGE) -> Command:
-    return commands.bind(Binding(vhost, "amq.direct", ResourceKind.EXCHANGE, "amq.topic", key, arguments), "")
+    return commands.Bind(Binding(vhost, "amq.direct", ResourceKind.EXCHANGE, "amq.topic", key, arguments), "")
 
 
 def binding_with_long_key(vhost: str, key: str) -> Command:
@@ -44,12 +44,12 @@ def binding_with_long_key(vhost: str, key: str) -> Command:
 
 
 def policy(vhost: str, name: str) -> Command:
-    return commands.set_policy(vhost, Policy(name, "", definition={"ha-mode": "x" * 4000}))
+    return commands.SetPolicy(vhost, Policy(name, "", definition={"ha-mode": "x" * 4000}))
 
 
 def fill(cluster: Cluster, vhost: str, declare: Declaration) -> str:
     """Declare resources until one is rejected, and return the error."""
-    cluster.commit(commands.set_vhost(vhost))
+    cluster.commit(commands.SetVhost(vhost))
     for number in range(LIMIT_BYTES // 1500):
         if error := cluster.metadata.apply(declare(vhost, str(number))).error:
             return error.text
@@ -75,9 +75,9 @@ def test_a_full_cluster_still_serves_the_console(cluster: Cluster) -> None:
     fill(cluster, "second", exchange)
     assert "topology of the cluster" in fill(cluster, "third", exchange)
     assert cluster.metadata.apply(exchange("third", "amq.rabbitmq.trace")).error is None
-    cluster.commit(commands.set_vhost(CONSOLE_VHOST))
+    cluster.commit(commands.SetVhost(CONSOLE_VHOST))
     assert cluster.metadata.apply(queue(CONSOLE_VHOST, "tasks")).error is None
-    cluster.commit(commands.delete_vhost("first"))
+    cluster.commit(commands.DeleteVhost("first"))
     assert cluster.metadata.apply(queue("third", "q")).error is None
 
 
@@ -94,7 +94,7 @@ def test_a_policy_counts_for_every_queue_whichever_is_first(cluster: Cluster) ->
     cluster.commit(policy("/", "p"))
     fill(cluster, "/", lambda vhost, name: queue(vhost, name, {}))
     assert len(cluster.metadata.state.vhosts["/"].queues) < LIMIT_BYTES / 8000
-    cluster.commit(commands.delete_policy("/", "p"))
+    cluster.commit(commands.DeletePolicy("/", "p"))
     assert cluster.metadata.apply(queue("/", "large")).error is None
     assert "size limit" in str(cluster.metadata.apply(policy("/", "p")).error)
 
@@ -112,8 +112,8 @@ def test_the_size_survives_a_snapshot_and_is_released_by_deletions(cluster: Clus
     replica = Metadata()
     replica.restore(cluster.metadata.snapshot())
     assert replica.state.vhosts["/"].size == vhost.size > initial
-    cluster.commit(commands.delete_queue("/", "q"))
-    cluster.commit(commands.delete_policy("/", "p"))
+    cluster.commit(commands.DeleteQueue("/", "q"))
+    cluster.commit(commands.DeletePolicy("/", "p"))
     assert vhost.size == initial
 
 
@@ -122,7 +122,7 @@ def test_a_large_deployment_fits(cluster: Cluster) -> None:
     name = "billing.invoices.eu-central.customer-12345"
     arguments = {"x-dead-letter-exchange": "dlx", "x-dead-letter-routing-key": name, "x-message-ttl": 60_000}
     definition = {"max-length": 1_000_000, "overflow": "reject-publish", "delivery-limit": 20}
-    cluster.commit(commands.set_policy("/", Policy("default-limits", "", definition=definition)))
+    cluster.commit(commands.SetPolicy("/", Policy("default-limits", "", definition=definition)))
     queue_bytes = vhost.measure_addition(QueueInfo("/", name, True, False, None, arguments, 0))
     binding_bytes = vhost.measure_addition(
         Binding("/", name, ResourceKind.QUEUE, name, name, {"x-match": "all", "region": "eu-central"})

@@ -12,8 +12,8 @@ from brokers.embedded.engine.core.amqp.constants import ConnectionSettings
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.client import CompletionCallback
-from brokers.embedded.engine.core.metadata import snapshot
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import commands, snapshot
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.mqtt import packets, topics
 from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
@@ -60,7 +60,7 @@ class Node:
         return self.now()
 
     def submit(self, change: changes.SessionChange, done: CompletionCallback) -> None:
-        result = self.cluster.commit(changes.build_command([change], self.now()))
+        result = self.cluster.commit(commands.ChangeMqttSessions([change], self.now()))
         assert result.error is None
         failures: Any = result.value
         self.broker.waiting.append(lambda: done(AmqpError(*failures[0][1:]) if failures else None))

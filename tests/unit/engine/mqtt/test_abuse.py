@@ -12,9 +12,10 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.connection import ReadBuffer
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
-from brokers.embedded.engine.core.metadata import commands, topology_size
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import codec, commands, topology_size
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
+from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.core.mqtt import client, messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
 from brokers.embedded.engine.core.queue_protocol import copies
@@ -50,7 +51,7 @@ def test_ending_an_adopted_session_of_an_unknown_user_needs_permission(pattern: 
     amqp, arguments = node.cluster.client(), dict(subscription.to_binding("/").arguments)
     amqp.ok(m.QueueDeclare(QUEUE, durable=True))
     amqp.ok(m.QueueBind(QUEUE, "amq.topic", "a", arguments=arguments))
-    node.cluster.commit(commands.set_permissions("guest", "/", pattern, ".*", ".*"))
+    node.cluster.commit(commands.SetPermissions("guest", "/", Permission(pattern, ".*", ".*")))
     assert send(node, node.connect(), CODEC.connect("c", True, 0, 10, None))[0].reason == reason
     assert node.metadata.state.vhosts["/"].mqtt.has_recipient(subscription.session_id) == bool(reason)
 
@@ -99,8 +100,8 @@ def test_large_changes_fill_a_metadata_command() -> None:
         changes.Subscribe(*scope, (), ["a" * 60_000]),
         changes.SaveExchanges(*scope, Exchanges(tuple((number, True, (1,)) for number in range(1024)))),
     ):
-        command = changes.build_command([change] * -(-MAX_COMMAND_WEIGHT // weigh(change)), 0)
-        assert len(commands.encode_command(command)) < 2 << 20
+        command = commands.ChangeMqttSessions([change] * -(-MAX_COMMAND_WEIGHT // weigh(change)), 0)
+        assert len(codec.encode(command)) < 2 << 20
 
 
 @pytest.mark.parametrize(
@@ -184,14 +185,14 @@ def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.Monkey
     (proxy.name,) = node.metadata.state.vhosts["/"].mqtt.tries
     copier = copies.Copier(proxy, Mock(vhost="/"), node.metadata)
     for number, key in enumerate("aaba"):
-        node.cluster.commit(commands.set_vhost(f"unrelated-{number}"))
+        node.cluster.commit(commands.SetVhost(f"unrelated-{number}"))
         copier.add(None, 0, route("amq.topic", key), messages.to_header(1, {}, {}, 0, 0), b"")
     assert group.call_count == 3
 
 
 def test_a_subscribe_in_parts_reports_the_filters_that_were_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "MAX_FILTERS_PER_CHANGE", 2)
-    monkeypatch.setattr(changes, "MAX_SUBSCRIPTIONS", 3)
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.changes.mqtt.MAX_SUBSCRIPTIONS", 3)
     node = Node()
     connection = connect(node)
     connection.receive(CODEC.subscribe(1, ["a", "#/invalid", "b", "c", "d"], 1), 0.0)

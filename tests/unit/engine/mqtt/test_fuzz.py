@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     parse_expiration,
 )
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.mqtt import messages, packets, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, encode_binary, encode_packet, with_length
@@ -201,7 +201,7 @@ def test_any_binding_arguments(bindings: list[dict[str, object]], is_clean: bool
     node.serve([codec.connect("c", is_clean, 5, 10, None), codec.unsubscribe(1, "a")], HEADER, True)
     node.check_snapshot()
     client.call(m.QueueDelete(QUEUE))
-    node.cluster.commit(changes.build_command([], 0))
+    node.cluster.commit(commands.ChangeMqttSessions([], 0))
     for arguments in bindings:
         client.call(m.QueueUnbind(QUEUE, "amq.topic", "a", arguments=arguments))
     assert (mqtt.subscriptions, mqtt.recipients) == ({}, {})

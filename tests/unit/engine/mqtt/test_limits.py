@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.core.amqp import methods
-from brokers.embedded.engine.core.metadata import topology_size
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import commands, topology_size
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.packets import Property, Reason
@@ -275,7 +275,7 @@ def test_the_client_of_an_ended_session_gets_quota_exceeded() -> None:
 
 
 def apply(node: Node, change: changes.SessionChange) -> bool:
-    return not node.cluster.commit(changes.build_command([change], 1000)).value
+    return not node.cluster.commit(commands.ChangeMqttSessions([change], 1000)).value
 
 
 def log_in(node: Node, user: str, client_id: str, will_bytes: int = 0) -> bool:

@@ -11,9 +11,10 @@ import pytest
 from brokers.embedded.engine.core.amqp.errors import AuthorizationPending
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.accounts import Account, Check
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
 from brokers.embedded.engine.core.metadata.mqtt import Session
+from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission
 from brokers.embedded.engine.core.mqtt import messages, topics
 from brokers.embedded.engine.core.mqtt.packets import Reason
 from tests.sim.system.mqtt.codec import Type, Will
@@ -24,8 +25,8 @@ from tests.unit.engine.mqtt.test_abuse import CODEC, connect, send
 
 def log_in(node: Node, user: str, *, is_clean: bool = False) -> tuple[TranslatedConnection, bool]:
     """Connect as "c" with a will, and subscribe. Return the connection, and whether it has resumed a session."""
-    node.cluster.commit(commands.set_user(user, ""))
-    node.cluster.commit(commands.set_permissions(user, "/", ".*", ".*", ".*"))
+    node.cluster.commit(commands.SetUser(user, ""))
+    node.cluster.commit(commands.SetPermissions(user, "/", Permission(".*", ".*", ".*")))
     node.settings, connection = replace(node.settings, anonymous_login=(user, "guest")), node.connect()
     packet = CODEC.connect("c", is_clean, 60, 10, Will("a", b"", 1, 60))
     connack, suback = send(node, connection, packet, CODEC.subscribe(1, [user], 1))
@@ -49,7 +50,7 @@ def test_another_user_gets_its_own_session(is_intruder_first: bool, is_clean: bo
 
     other = state.resolve_client_id("evil", "c")
     node.cluster.commit(
-        changes.build_command([changes.Delete("/", other, state.sessions[other].connection)], 0)
+        commands.ChangeMqttSessions([changes.Delete("/", other, state.sessions[other].connection)], 0)
     )
     assert log_in(node, "good")[1]
     node.check_snapshot()
@@ -69,7 +70,7 @@ def test_a_delayed_connect_cannot_take_or_duplicate_a_session(user: str) -> None
     latest = node.metadata.state.vhosts["/"].mqtt.sessions["c"].connection
     client_id = topics.qualify_client_id(user, "c") if user == "good" else "c"
     change = changes.Connect("/", client_id, latest, Session(f"{client_id}#12345678", "new", user=user), True)
-    assert node.cluster.commit(changes.build_command([change], 1000)).value
+    assert node.cluster.commit(commands.ChangeMqttSessions([change], 1000)).value
 
 
 def test_a_client_cannot_name_another_users_session() -> None:
@@ -84,7 +85,9 @@ def test_queued_messages_need_the_current_permissions(has_unsubscribed: bool) ->
     send(
         node, connection, CODEC.unsubscribe(2, "former"), CODEC.unsubscribe(3, "secret/#") * has_unsubscribed
     )
-    node.cluster.commit(commands.set_topic_permissions("guest", "/", "amq.topic", "", r"^(open\.\*|former)$"))
+    node.cluster.commit(
+        commands.SetTopicPermissions("guest", "/", "amq.topic", TopicPermission("", r"^(open\.\*|former)$"))
+    )
     if not has_unsubscribed:
         connection = connect(node)
     header, keys = messages.to_header(1, {}, {}, 1, 0), ("secret.a", "open.a", "former")

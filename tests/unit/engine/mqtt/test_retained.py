@@ -367,7 +367,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
 
     async def limit(node: Node, length: int) -> None:
         policy = Policy("p", "^blocked$", "queues", 0, {"max-length": length, "overflow": "reject-publish"})
-        await Committer(node.scheduler, node.broker.topology).commit(commands.set_policy("/", policy))
+        await Committer(node.scheduler, node.broker.topology).commit(commands.SetPolicy("/", policy))
 
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         names = "healthy", "blocked"
@@ -395,9 +395,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
             await limit(node, 10)
             await until(lambda: blocked.state.messages == 2)
         else:
-            await Committer(node.scheduler, node.broker.topology).commit(
-                commands.delete_queue("/", "blocked")
-            )
+            await Committer(node.scheduler, node.broker.topology).commit(commands.DeleteQueue("/", "blocked"))
         await until(lambda: not get_state(node).due_wills)
         assert healthy.state.next_position == 2
 

@@ -105,7 +105,7 @@ class Broker:
         for key in EXPENSIVE_KEYS:
             binding = Binding("/", exchange, ResourceKind.QUEUE, queue, key)
             self.node.broker.topology.submit(
-                (commands.bind if bound else commands.unbind)(binding, ""), results.append
+                (commands.Bind if bound else commands.Unbind)(binding, ""), results.append
             )
         await until(lambda: len(results) == len(EXPENSIVE_KEYS))
 
@@ -363,7 +363,7 @@ def test_a_deletion_in_parts_is_completed_without_its_client(
         await client.call(
             m.ExchangeDeclare("x"), *(m.ExchangeBind("amq.direct", "x", key) for key in "abcdefghij")
         )
-        pending = broker.node.service.submit(commands.delete_exchange("/", "x"), lambda result: None, 0)
+        pending = broker.node.service.submit(commands.DeleteExchange("/", "x"), lambda result: None, 0)
         await until(lambda: len(vhost.bindings) <= 10 - removed_count)
         broker.node.service.withdraw(pending)
         await until(lambda: "x" not in vhost.exchanges)
@@ -414,7 +414,7 @@ def test_auto_delete_exchanges_are_removed_in_parts(run: Run, monkeypatch: pytes
         results: list[Any] = []
         binding = Binding("/", "x0", ResourceKind.QUEUE, "q", "")
         broker.node.broker.topology.submit(
-            commands.unbind(binding, vhost.queues["q"].exclusive or ""), results.append
+            commands.Unbind(binding, vhost.queues["q"].exclusive or ""), results.append
         )
         await until(lambda: results)
         assert 1 < len(results[0].events[0].removed) < 10
@@ -682,7 +682,7 @@ def test_a_firehose_copy_over_the_budget_does_not_fail_the_publisher(
             m.ConfirmSelect(),
         )
         await broker.set_expensive_bindings("amq.rabbitmq.trace", "copies")
-        broker.node.broker.topology.submit(commands.set_tracing("/", True), lambda result: None)
+        broker.node.broker.topology.submit(commands.SetTracing("/", True), lambda result: None)
         await until(lambda: client.socket.connection.on_sent)
         for _ in range(2):
             client.send(publish(1, exchange=LONG_KEY))

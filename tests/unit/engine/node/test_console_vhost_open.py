@@ -7,16 +7,16 @@ from unittest.mock import Mock
 
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, Permission
 from brokers.embedded.engine.node.listeners.broker import NodeBroker
 
 
 def test_a_stored_permission_is_ignored() -> None:
     metadata = Metadata()
     for command in (
-        commands.set_vhost(CONSOLE_VHOST, "", ()),
-        commands.set_user("anna", None, None),
-        commands.set_permissions("anna", CONSOLE_VHOST, ".*", ".*", ".*"),
+        commands.SetVhost(CONSOLE_VHOST, "", ()),
+        commands.SetUser("anna", None, None),
+        commands.SetPermissions("anna", CONSOLE_VHOST, Permission(".*", ".*", ".*")),
     ):
         assert metadata.apply(command).error is None
     answers: list[Any] = []

@@ -28,7 +28,7 @@ class Node:
 
     def __init__(self, *, is_bound: bool = True) -> None:
         self.cluster = Cluster()
-        self.cluster.commit(commands.declare_exchange(event_exchange.event_exchange("/")))
+        self.cluster.commit(commands.DeclareExchange(event_exchange.event_exchange("/")))
         if is_bound:
             self.cluster.client().ok(m.QueueDeclare("events"))
             self.cluster.client().ok(m.QueueBind("events", EVENT_EXCHANGE, "#"))
@@ -52,7 +52,7 @@ class Node:
         )
 
     def commit(self, command: commands.Command) -> None:
-        self.events.command_applied(command, self.cluster.commit(command))
+        self.events.command_applied(commands.Proposal(command), self.cluster.commit(command))
 
     def drain(self) -> list[str]:
         while self.slice.run_deferred():
@@ -62,14 +62,14 @@ class Node:
 
 def test_no_work_is_scheduled_without_bindings() -> None:
     node = Node(is_bound=False)
-    node.commit(commands.set_vhost("v", "", ()))
+    node.commit(commands.SetVhost("v", "", ()))
     node.events.report_alarms(frozenset({"disk"}))
     assert not node.wakes
 
 
 def test_events_of_one_command_are_spread_over_event_loop_iterations() -> None:
     node = Node()
-    node.commit(commands.set_vhost("v", "", ()))
+    node.commit(commands.SetVhost("v", "", ()))
     assert node.slice.run_deferred()
     assert len(node.keys) <= 2
     assert node.drain() == ["exchange.created"] * 5 + ["vhost.created"]
@@ -86,16 +86,16 @@ def test_the_backlog_is_bounded(monkeypatch: pytest.MonkeyPatch, caplog: pytest.
     monkeypatch.setattr(event_exchange, "MAX_PENDING", 2)
     node = Node()
     for name in "abcd":
-        node.commit(commands.set_user(name, "", None))
+        node.commit(commands.SetUser(name, "", None))
     assert node.drain() == ["user.created"] * 2
     assert caplog.text.count("drops events") == 1
 
 
 def test_the_consoles_virtual_host_is_not_reported() -> None:
     node = Node()
-    node.commit(commands.set_vhost(CONSOLE_VHOST, "", ()))
-    node.commit(commands.declare_queue(QueueInfo(CONSOLE_VHOST, "q", False, False, "owner", {}, 0, home=1)))
-    node.commit(commands.delete_queues_of_connection("owner"))
+    node.commit(commands.SetVhost(CONSOLE_VHOST, "", ()))
+    node.commit(commands.DeclareQueue(QueueInfo(CONSOLE_VHOST, "q", False, False, "owner", {}, 0, home=1)))
+    node.commit(commands.DeleteQueuesOfConnection("owner"))
     assert not node.cluster.metadata.state.vhosts[CONSOLE_VHOST].queues
     assert node.drain() == []
 
@@ -114,7 +114,7 @@ def test_binding_needs_a_monitoring_tag_unless_enabled(
     tag: str, is_enabled: bool, is_allowed: bool, has_token: bool
 ) -> None:
     cluster = Node(is_bound=False).cluster
-    cluster.commit(commands.set_user("guest", tags=[tag]))
+    cluster.commit(commands.SetUser("guest", tags=[tag]))
     token = Token("app", ["configure:*/*", "write:*/*", "read:*/*/*", f"tag:{tag}"], 0, {})
     client = cluster.client()
     client.context = replace(
@@ -149,5 +149,5 @@ def test_a_failure_affects_neither_the_action_nor_other_events(
         node.events.connection_closed(cast(Connection, None))
     assert caplog.text.count("connection_closed failed") == 3
     monkeypatch.setattr(event_exchange, "encode_bounded_header", Mock(side_effect=[KeyError, b""]))
-    node.commit(commands.set_user("u", "", ["management"]))
+    node.commit(commands.SetUser("u", "", ["management"]))
     assert node.drain() == ["user.tags.set"]

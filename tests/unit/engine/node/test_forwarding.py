@@ -10,7 +10,8 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.mqtt import Session, Subscription
 from brokers.embedded.engine.core.mqtt.topics import REPLICATED_QUEUES
 from brokers.embedded.engine.core.queue import entries, forwarding
@@ -234,7 +235,7 @@ def test_a_session_queue_with_room_for_few_copies_stores_one_for_each_recipient(
                 changes.Connect("/", name, "", session, True),
                 changes.Subscribe("/", name, name, [subscription]),
             )
-            command = changes.build_command(created, broker.node.queues.clock())
+            command = commands.ChangeMqttSessions(created, broker.node.queues.clock())
             broker.node.broker.topology.submit(command, lambda result: None)
         await until(lambda: len(broker.node.metadata.state.vhosts["/"].mqtt.sessions) == 5)
         send(client, source, [b"x"])

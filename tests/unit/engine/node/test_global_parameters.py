@@ -51,4 +51,4 @@ def test_parameters_and_protection_survive_snapshots_and_backups(run: Run) -> No
 )
 def test_invalid_parameter_is_rejected_before_it_is_proposed(name: str, value: object) -> None:
     with pytest.raises(ValueError, match=r"parameter|cluster name|JSON"):
-        commands.set_global_parameter(name, value)
+        commands.SetGlobalParameter(name, value).validate()

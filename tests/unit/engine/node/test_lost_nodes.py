@@ -25,7 +25,7 @@ def test_declarations_wait_for_resources_of_an_absent_node_until_it_is_lost() ->
     cluster = Cluster()
     declare(cluster.client("before", node=2))
     state = cluster.metadata.state
-    node_lost = commands.node_lost(2, 0)
+    node_lost = commands.NodeLost(2, 0)
     for method in (m.QueueDeclare(queue="q"), m.ExchangeDeclare(exchange="first")):
         assert depends_on_absent_node(state, LIVE_NODES, "/", method)
         assert not depends_on_absent_node(state, (1, 2, 3), "/", method)

@@ -36,16 +36,16 @@ def machines_with(
 
 def test_concurrently_joining_machines_get_distinct_nodes_and_replicas() -> None:
     metadata = Metadata()
-    metadata.apply(commands.set_vhost("/"))
-    metadata.apply(commands.add_node("node1", {"amqp": "10.0.0.1:5672"}))
+    metadata.apply(commands.SetVhost("/"))
+    metadata.apply(commands.AddNode("node1", {"amqp": "10.0.0.1:5672"}))
     for name in ("orders", "deleted"):
         queue = QueueInfo("/", name, True, False, None, {}, 0)
-        metadata.apply(commands.declare_queue(queue, 1, [1], 1))
+        metadata.apply(commands.DeclareQueue(queue, commands.Placement(1, (1,), 1)))
 
     async def commit(command: Command) -> object:
         await asyncio.sleep(0)  # both joins are submitted before either is committed
-        if command.get("name") == "deleted":
-            metadata.apply(commands.delete_queue("/", "deleted"))
+        if getattr(command, "name", "") == "deleted":
+            metadata.apply(commands.DeleteQueue("/", "deleted"))
         result = metadata.apply(command)
         if result.error is not None:
             raise ControlError(CONFLICT, result.error.text)
@@ -69,15 +69,19 @@ def test_concurrently_joining_machines_get_distinct_nodes_and_replicas() -> None
 
 def test_replacement_resumes_when_the_node_that_started_it_is_lost() -> None:
     metadata = Metadata()
-    metadata.apply(commands.set_vhost("/"))
+    metadata.apply(commands.SetVhost("/"))
     for number in (1, 2, 3):
         node = NodeConfig.from_amqp_port(
             5672, number, f"node{number}", f"10.0.0.{min(number, 2)}", f"key {number}"
         )
         # node 3 replaces node 2
         addresses = {"amqp": "10.0.0.2:5672"} if number == 2 else node.addresses
-        metadata.apply(commands.add_node(node.name, addresses))
-    metadata.apply(commands.declare_queue(QueueInfo("/", "orders", True, False, None, {}, 0), 1, [1, 2], 1))
+        metadata.apply(commands.AddNode(node.name, addresses))
+    metadata.apply(
+        commands.DeclareQueue(
+            QueueInfo("/", "orders", True, False, None, {}, 0), commands.Placement(1, (1, 2), 1)
+        )
+    )
 
     async def commit(command: Command) -> object:
         return metadata.apply(command)
@@ -96,7 +100,7 @@ def test_replacement_resumes_when_the_node_that_started_it_is_lost() -> None:
 def test_two_nodes_can_complete_the_same_replacement(caplog: pytest.LogCaptureFixture) -> None:
     metadata = Metadata()
     for number in (1, 2):
-        metadata.apply(commands.add_node(f"node{number}", {"amqp": f"10.0.0.{number}:5672"}))
+        metadata.apply(commands.AddNode(f"node{number}", {"amqp": f"10.0.0.{number}:5672"}))
 
     async def commit(command: Command) -> object:
         await asyncio.sleep(0)
@@ -192,11 +196,11 @@ def test_node_is_not_removed_while_a_queue_needs_its_vote(
 ) -> None:
     """``voters`` maps each responding node to the voters that it knows."""
     metadata = Metadata()
-    metadata.apply(commands.set_vhost("/"))
+    metadata.apply(commands.SetVhost("/"))
     for number in (1, 2, 3):
-        metadata.apply(commands.add_node(f"node{number}", {"amqp": f"10.0.0.{number}:5672"}))
+        metadata.apply(commands.AddNode(f"node{number}", {"amqp": f"10.0.0.{number}:5672"}))
     queue = QueueInfo("/", "orders", True, False, None, {}, 0)
-    metadata.apply(commands.declare_queue(queue, 1, [1, 2, 3], 1))
+    metadata.apply(commands.DeclareQueue(queue, commands.Placement(1, (1, 2, 3), 1)))
     [group] = metadata.state.by_group
 
     async def call_all(command: object) -> tuple[object, list[str]]:
@@ -240,7 +244,7 @@ def test_new_node_ignores_addresses_recorded_before_it_joined(tmp_path: Path) ->
             ({"amqp": "127.0.0.1:5672"}, machines.on_nodes_changed),
             (other.addresses, machines.on_metadata_current),
         ):
-            metadata.apply(commands.add_node(other.name, addresses, other.id))
+            metadata.apply(commands.AddNode(other.name, addresses, other.id))
             notify()
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
             assert ClusterConfig.load(tmp_path).nodes == (other, me)
@@ -256,8 +260,8 @@ def test_removed_node_stays_connected_while_it_votes_and_is_notified_before_disc
     config.save()
     metadata = Metadata()
     for node in config.nodes:
-        metadata.apply(commands.add_node(node.name, node.addresses, node.id))
-    metadata.apply(commands.remove_node(other.id))
+        metadata.apply(commands.AddNode(node.name, node.addresses, node.id))
+    metadata.apply(commands.RemoveNode(other.id))
     events: list[object] = []
     connections = {other.id: None}
 

@@ -33,7 +33,7 @@ class Waiting:
         self.requests = Requests(lambda: self.now, lambda: self.is_isolated)
         self.service = MetadataService(Metadata(), 1, forward=self._forward, on_event=lambda event: None)
         request = self.requests.start(self.answers.append, CHANNEL, is_nowait=is_nowait)
-        serial = self.service.submit(commands.delete_queue("/", "orders"), request.finish, self.now)
+        serial = self.service.submit(commands.DeleteQueue("/", "orders"), request.finish, self.now)
         request.wait_for(
             Dependency("the cluster", errors.internal_error, lambda: self.has_leader),
             lambda: self.now if self.service.withdraw(serial) else None,

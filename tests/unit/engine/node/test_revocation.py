@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.lease import TopologyLease
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.queue_protocol.proxy_consumers import ProxyConsumers
 from brokers.embedded.engine.core.queue_protocol.proxy_requests import ProxyRequests
@@ -202,7 +203,7 @@ def test_a_change_that_arrives_in_a_snapshot_revokes(run: Run) -> None:
         await client.call(m.BasicConsume("q", "tag"))
         leader = Metadata()
         leader.restore(broker.node.service.metadata.snapshot())
-        leader.apply(commands.set_permissions("guest", "/", "", "", ""))
+        leader.apply(commands.SetPermissions("guest", "/", Permission("", "", "")))
         for event in broker.node.service.metadata.restore(leader.snapshot()):
             broker.node.broker.topology_changed(event)
         assert (await client.expect(m.ChannelClose)).reply_code == 403

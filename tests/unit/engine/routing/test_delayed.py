@@ -80,7 +80,7 @@ def test_delay_queue_is_hidden_from_clients(cluster: Cluster, client: Client) ->
 def test_delay_queue_replicas_can_be_moved(cluster: Cluster, client: Client) -> None:
     declare(client)
     (delay_queue,) = cluster.metadata.state.queues()
-    assert cluster.commit(commands.set_replicas("/", "later", delay_queue.group, [2, 3])).error is None
+    assert cluster.commit(commands.SetReplicas("/", "later", delay_queue.group, [2, 3])).error is None
     assert cluster.metadata.state.vhosts["/"].delay_queues["later"].replicas == (2, 3)
 
 
@@ -93,7 +93,7 @@ def test_delay_queue_is_deleted_with_its_exchange(cluster: Cluster, client: Clie
     elif end == "auto-delete":
         client.ok(m.QueueDelete(queue="q"))
     else:
-        cluster.commit(commands.delete_vhost("/"))
+        cluster.commit(commands.DeleteVhost("/"))
     assert [queue.name for queue in cluster.metadata.state.queues() if queue.type == DELAY_QUEUE] == []
 
 
@@ -139,5 +139,5 @@ def test_redeclare_with_different_delayed_type_is_inequivalent(client: Client) -
 def test_deleting_vhost_removes_auto_delete_delayed_exchange(cluster: Cluster, client: Client) -> None:
     declare(client, auto_delete=True)
     bind(client, "q")
-    assert cluster.commit(commands.delete_vhost("/")).error is None
+    assert cluster.commit(commands.DeleteVhost("/")).error is None
     assert not cluster.metadata.state.by_group

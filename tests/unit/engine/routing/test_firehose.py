@@ -34,13 +34,13 @@ from tests.unit.engine.metadata.support import Client, Cluster
 
 def test_tracing_is_enabled_per_vhost(cluster: Cluster) -> None:
     assert not cluster.metadata.state.vhosts["/"].tracing
-    assert cluster.commit(commands.set_tracing("/", True)).error is None
+    assert cluster.commit(commands.SetTracing("/", True)).error is None
     assert snapshot.load(cluster.metadata.snapshot()).vhosts["/"].tracing
-    assert cluster.commit(commands.set_tracing("nowhere", True)).error is not None
+    assert cluster.commit(commands.SetTracing("nowhere", True)).error is not None
 
 
 def test_trace_exchange_can_be_bound_but_not_deleted(cluster: Cluster, client: Client) -> None:
-    cluster.commit(commands.declare_exchange(trace_exchange("/")))
+    cluster.commit(commands.DeclareExchange(trace_exchange("/")))
     client.ok(m.QueueDeclare(queue="q"))
     client.ok(m.QueueBind(queue="q", exchange=TRACE_EXCHANGE, routing_key="publish.#"))
     assert "system exchange" in client.refused(m.ExchangeDelete(exchange=TRACE_EXCHANGE))
@@ -75,7 +75,7 @@ def test_message_with_max_header_depth_can_be_traced() -> None:
 
 
 def test_trace_messages_are_not_traced(cluster: Cluster, client: Client) -> None:
-    cluster.commit(commands.declare_exchange(trace_exchange("/")))
+    cluster.commit(commands.DeclareExchange(trace_exchange("/")))
     client.ok(m.QueueDeclare(queue="copies"))
     client.ok(m.QueueBind(queue="copies", exchange=TRACE_EXCHANGE, routing_key="#"))
     added: list[tuple[str, str]] = []

@@ -63,7 +63,7 @@ def test_unroutable_message_uses_alternate_exchange(cluster: Cluster, client: Cl
     result = trace_route(cluster, "e", "nothing")
     assert [step.via for step in result.reached["lost"]] == [Via.ALTERNATE, Via.BINDING]
     cluster.commit(
-        commands.set_policy("/", Policy("ae", "^amq.direct$", "exchanges", 0, {"alternate-exchange": "gone"}))
+        commands.SetPolicy("/", Policy("ae", "^amq.direct$", "exchanges", 0, {"alternate-exchange": "gone"}))
     )
     unroutable = trace_route(cluster, "amq.direct", "nothing")
     assert (unroutable.reached, unroutable.dead_ends) == ({}, ("gone",))

@@ -211,7 +211,7 @@ def test_a_stored_binding_with_more_hash_wildcards_still_works(cluster: Cluster,
     key = ".".join([*"#*" * 5, *"#" * 100, "z"])
     client.ok(m.QueueDeclare(queue="q"))
     binding = Binding("/", "amq.topic", ResourceKind.QUEUE, "q", key)
-    assert cluster.commit(commands.bind(binding, "")).error is None
+    assert cluster.commit(commands.Bind(binding, "")).error is None
     restored = Metadata()
     restored.restore(cluster.metadata.snapshot())
     queues = route(

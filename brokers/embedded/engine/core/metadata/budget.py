@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable
 from math import inf
 from typing import Final
 
-from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.topology import Binding, Exchange
 from brokers.embedded.engine.core.metadata.topology_size import measure_resource
 
@@ -19,17 +18,11 @@ MAX_REMOVED_BYTES = 128 << 10
 UNFINISHED: Final = "unfinished"
 
 
-def with_budget(command: Command) -> Command:
-    """Return the command with a budget. Without one, it is applied in one step."""
-    return {**command, "budget": MAX_REMOVED_BYTES}
-
-
 class RemovalBudget:
     """One of ``shares`` equal parts of a command's budget. The last removal may exceed it."""
 
-    def __init__(self, command: Command, shares: int = 1) -> None:
-        budget = command.get("budget")
-        self.remaining_bytes = budget / shares if isinstance(budget, int) else inf
+    def __init__(self, budget_bytes: int | None, shares: int = 1) -> None:
+        self.remaining_bytes = inf if budget_bytes is None else budget_bytes / shares
 
     def take(self, bindings: Iterable[Binding]) -> list[Binding]:
         """Charge and return as many of the first ``bindings`` as the budget allows."""
@@ -46,10 +39,10 @@ class CascadeBudget(RemovalBudget):
     """Limits the auto-delete exchanges that one command removes, each of which can leave further ones unused."""
 
     def __init__(self) -> None:
-        self.restart({})
+        self.restart(None)
 
-    def restart(self, command: Command) -> None:
-        super().__init__(command)
+    def restart(self, budget_bytes: int | None) -> None:
+        super().__init__(budget_bytes)
         self.postponed: list[Exchange] = []
         """The unused exchanges that did not fit. The metadata leader deletes them with later commands."""
 

@@ -1,443 +1,451 @@
-"""Constructors and serialization for the commands of the metadata Raft group.
+"""The commands of the metadata Raft group, and the ``Proposal`` in which a log entry holds one.
 
-A command is a JSON object in which ``op`` names the operation and ``id`` identifies the request (see
-``result_cache.py``). The constructors return commands without an ID; the proposing node adds it. The function in
-``changes/`` that applies a command documents its effect.
+The function in ``changes/`` that is named after a command's tag applies it, and documents its effect.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
 
-from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
-from brokers.embedded.engine.core.messages.table_values import fields_to_json, to_compact_json
+from msgspec import Struct
+
+from brokers.embedded.engine.core.amqp import errors
+from brokers.embedded.engine.core.formats import FormatTooOld, check_format
+from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.global_parameters import check_global_parameter
+from brokers.embedded.engine.core.metadata.mqtt_changes import AnySessionChange
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.core.metadata.passwords import parse_hash
 from brokers.embedded.engine.core.metadata.policies import Policy, check_limits, check_policy
+from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.topology import (
-    DEFAULT_VHOST,
     Binding,
     Drain,
     Exchange,
     NodeInfo,
     Permission,
     QueueInfo,
+    TopicPermission,
+    User,
 )
 from brokers.embedded.engine.core.queue.arguments import check_default_queue_type
 from brokers.embedded.engine.core.routing.patterns import check_pattern
 
-Command = dict[str, object]
 
-_FULL_PERMISSION = Permission(".*", ".*", ".*")
+class Command(Struct, frozen=True, tag_field="op"):
+    """A change of the metadata. A command that a later format adds overrides ``SINCE_FORMAT``."""
 
+    SINCE_FORMAT: ClassVar[int] = 16
 
-def encode_command(command: Command) -> bytes:
-    """Serialize a command as a log entry payload. Raise ``TypeError`` if it is not JSON-serializable."""
-    return to_compact_json(command).encode("ascii")
+    @property
+    def op(self) -> str:
+        return str(self.__struct_config__.tag)
 
-
-def decode_command(payload: bytes) -> Command:
-    """Parse the output of ``encode_command``. Raise ``ValueError`` if it is malformed."""
-    command = json.loads(payload)
-    if not isinstance(command, dict) or not isinstance(command.get("op"), str):
-        raise ValueError(f"the Raft log entry is not a metadata command: {payload[:100]!r}")
-    return command
+    def validate(self) -> None:
+        """Raise ``ValueError`` or ``AmqpError`` 406 for an operator's invalid input. Replicas never call this."""
 
 
-def with_request_id(command: Command, boot: int, serial: int, low: int = 0) -> Command:
-    """Return the command with a request ID. It is applied at most once per (boot, serial).
+class DefinitionCommand(Command, frozen=True):
+    """A change that a standby takes only from its primary, in ``Replicate``."""
 
-    ``low`` is the lowest serial for which the sender still awaits a result. Older results are discarded.
+
+class Placement(Struct, frozen=True):
+    """Asks for ``size`` replicas on the live ``nodes``, where ``local`` is the client's. See ``choose_replicas``.
+
+    The choice is made when the command is applied, so that concurrent declarations are spread evenly.
     """
-    return {**command, "id": [boot, serial], "low": low}
 
-
-def performed_by(command: Command, user: str) -> Command:
-    """Return the command with the name of the user who requested it, if any. Applying it ignores the name."""
-    return {**command, "performed_by": user} if user else command
+    size: int = 0
+    nodes: tuple[int, ...] = ()
+    local: int = 0
+    prefers_local: bool = False
 
 
 # The cluster
 
 
-def bootstrap(
-    cluster: str,
-    user: str,
-    password_hash: str,
-    nodes: Iterable[NodeInfo] = (),
-    vhost: str = DEFAULT_VHOST,
-    tags: Iterable[str] = ("administrator",),
-    permission: Permission = _FULL_PERMISSION,
-) -> Command:
-    """Build a cluster's first command, which creates a vhost, a user (unless it is empty) and the initial nodes.
+class Bootstrap(Command, frozen=True, tag="bootstrap"):
+    """A cluster's first command. It creates a vhost, a user (unless its name is empty) and the initial nodes."""
 
-    Raise ``ValueError`` if the password hash is malformed.
-    """
-    parse_hash(password_hash)
-    return {
-        "op": "bootstrap",
-        "cluster": cluster,
-        "format": NEWEST_FORMAT,
-        "user": user,
-        "password_hash": password_hash,
-        "nodes": [[node.id, node.name, dict(node.addresses)] for node in nodes],
-        "vhost": vhost,
-        "tags": list(tags),
-        **fields_to_json(permission),
-    }
+    cluster: str
+    format: int
+    user: User
+    nodes: tuple[NodeInfo, ...]
+    vhost: str
+    permission: Permission
 
 
-def raise_format(format_: int) -> Command:
-    """Build a command that raises the cluster's data and protocol version to ``format_``.
-
-    All nodes must already support it.
-    """
-    return {"op": "raise_format", "format": format_}
+class RaiseFormat(Command, frozen=True, tag="raise_format"):
+    format: int
 
 
-def add_node(name: str, addresses: Mapping[str, str], node: int | None = None) -> Command:
-    """Build a command that adds a node. Its result is the node ID: ``node``, or else the next free ID."""
-    return {"op": "add_node", "name": name, "addresses": dict(addresses), "node": node}
+class AddNode(Command, frozen=True, tag="add_node"):
+    name: str
+    addresses: Mapping[str, str]
+    node: int | None = None
+    """None stands for the next free ID. The command's result is the ID."""
 
 
-def remove_node(node: int) -> Command:
-    return {"op": "remove_node", "node": node}
+class RemoveNode(Command, frozen=True, tag="remove_node"):
+    node: int
 
 
-def give_up_nodes(nodes: Iterable[int], fallback_node: int, cluster: str, next_group: int) -> Command:
-    """Build a command that removes permanently lost ``nodes`` and their replicas.
-
-    Queues left without a replica get one on ``fallback_node``. ``cluster`` is the new cluster ID: logs may
-    resume from an earlier entry, and a reader that got further, such as an archive, must not treat the new
-    entries as the same history. New queues get group numbers of at least ``next_group``, because logs may
-    remain for queues whose declaration was lost.
-    """
-    return {
-        "op": "give_up_nodes",
-        "nodes": sorted(nodes),
-        "node": fallback_node,
-        "cluster": cluster,
-        "next_group": next_group,
-    }
+class GiveUpNodes(Command, frozen=True, tag="give_up_nodes"):
+    nodes: tuple[int, ...]
+    fallback_node: int
+    """Gets a replica of each queue that is left without one."""
+    cluster: str
+    """A new ID: logs may resume from an earlier entry, which an archive must not treat as the same history."""
+    next_group: int
+    """The minimum for new queues, because logs may remain for queues whose declaration was lost."""
 
 
-def node_started(node: int, boot: int) -> Command:
-    """Build a command that reports a node's restart, which deletes its previous transient queues."""
-    return {"op": "node_started", "node": node, "boot": boot}
+class NodeStarted(Command, frozen=True, tag="node_started"):
+    node: int
+    boot: int
 
 
-def node_lost(node: int, boot: int) -> Command:
-    """Build a command that reports the node process with boot ID ``boot`` as unreachable.
-
-    Its transient queues are deleted, so that clients on other nodes can reuse their names.
-    """
-    return {"op": "node_lost", "node": node, "boot": boot}
+class NodeLost(Command, frozen=True, tag="node_lost"):
+    node: int
+    boot: int
 
 
-def node_gone(node: int, boot: int) -> Command:
-    """Build a command that reports the exit of the node process with boot ID ``boot``.
-
-    Its transient queues are deleted.
-    """
-    return {"op": "node_gone", "node": node, "boot": boot}
+class NodeGone(Command, frozen=True, tag="node_gone"):
+    node: int
+    boot: int
 
 
-def set_drain(node: int, drain: Drain) -> Command:
-    """Build a command that starts or ends draining a node for maintenance."""
-    return {"op": "set_drain", "node": node, "drain": drain}
+class SetDrain(Command, frozen=True, tag="set_drain"):
+    node: int
+    drain: Drain
 
 
-def update_archive(key: str, previous: object, value: object) -> Command:
-    """Build a command that sets a field of the archive's record, if its value still is ``previous``."""
-    return {"op": "update_archive", "key": key, "previous": previous, "value": value}
+class UpdateArchive(Command, frozen=True, tag="update_archive"):
+    """Sets a field of the archive's record to a JSON value, if it still is ``previous``."""
+
+    key: str
+    previous: Any
+    value: Any
 
 
-def set_automatic_balance(enabled: bool) -> Command:
-    """Build a command that enables or disables automatic rebalancing of queue leaders."""
-    return {"op": "set_automatic_balance", "on": enabled}
+class SetAutomaticBalance(Command, frozen=True, tag="set_automatic_balance"):
+    is_enabled: bool
 
 
-def set_global_parameter(name: str, value: object) -> Command:
-    """Build a command that sets a global parameter. Its result is ``{"created": bool}``.
+class SetGlobalParameter(DefinitionCommand, frozen=True, tag="set_global_parameter"):
+    name: str
+    value: Any
 
-    Raise ``ValueError`` for an invalid name or value.
-    """
-    check_global_parameter(name, value)
-    return {"op": "set_global_parameter", "name": name, "value": value}
-
-
-def delete_global_parameter(name: str) -> Command:
-    """Build a command that deletes a global parameter."""
-    return {"op": "delete_global_parameter", "name": name}
+    def validate(self) -> None:
+        check_global_parameter(self.name, self.value)
 
 
-# The standby site
-
-
-def change_site(version: int, changes: Mapping[str, object], *, if_empty: bool = False) -> Command:
-    """Build a command that changes fields of ``Site`` if it still has ``version``."""
-    return {"op": "change_site", "version": version, "changes": dict(changes), "if_empty": if_empty}
-
-
-def replicate(version: int, commands: Iterable[Command]) -> Command:
-    """Build a command that applies ``commands`` on a standby whose ``Site`` still has ``version``."""
-    return {"op": "replicate", "version": version, "commands": list(commands)}
+class DeleteGlobalParameter(DefinitionCommand, frozen=True, tag="delete_global_parameter"):
+    name: str
 
 
 # Virtual hosts and users
 
 
-def set_vhost(
-    name: str, description: str = "", tags: Iterable[str] = (), default_queue_type: str | None = None
-) -> Command:
-    """Create or update a vhost. A ``default_queue_type`` of None leaves it unchanged, and "" removes it.
+class SetVhost(DefinitionCommand, frozen=True, tag="set_vhost"):
+    vhost: str
+    description: str = ""
+    tags: Sequence[str] = ()
+    default_queue_type: str | None = None
+    """None leaves it unchanged, and "" removes it."""
 
-    Raise ``ValueError`` for an unknown type.
-    """
-    command: Command = {"op": "set_vhost", "vhost": name, "description": description, "tags": list(tags)}
-    if default_queue_type is not None:
-        command["default_queue_type"] = check_default_queue_type("default_queue_type", default_queue_type)
-    return command
+    def validate(self) -> None:
+        check_default_queue_type("default_queue_type", self.default_queue_type or "")
 
 
-def set_tracing(vhost: str, enabled: bool) -> Command:
-    """Build a command that enables or disables tracing of publishes and deliveries to the firehose exchange."""
-    return {"op": "set_tracing", "vhost": vhost, "on": enabled}
+class SetTracing(DefinitionCommand, frozen=True, tag="set_tracing"):
+    vhost: str
+    is_enabled: bool
 
 
-def set_deletion_protection(vhost: str, enabled: bool) -> Command:
-    """Build a command that protects a vhost from deletion."""
-    return {"op": "set_deletion_protection", "vhost": vhost, "on": enabled}
+class SetDeletionProtection(DefinitionCommand, frozen=True, tag="set_deletion_protection"):
+    vhost: str
+    is_enabled: bool
 
 
-def delete_vhost(name: str) -> Command:
-    return {"op": "delete_vhost", "vhost": name}
+class SetVhostLimits(DefinitionCommand, frozen=True, tag="set_vhost_limits"):
+    vhost: str
+    limits: Mapping[str, int]
+
+    def validate(self) -> None:
+        check_limits(self.limits)
 
 
-def set_user(
-    name: str,
-    password_hash: str | None = None,
-    tags: Iterable[str] | None = None,
-    limits: Mapping[str, object] | None = None,
-) -> Command:
-    """Build a command that creates or updates a user. A None argument leaves that field unchanged.
-
-    An empty ``password_hash`` removes the password, and a malformed one raises ``ValueError``. For
-    ``limits``, see ``set_user_limits``.
-    """
-    if password_hash:
-        parse_hash(password_hash)
-    check_limits(limits or {}, "user")
-    return {
-        "op": "set_user",
-        "user": name,
-        "password_hash": password_hash,
-        "tags": None if tags is None else list(tags),
-        **({"limits": dict(limits)} if limits else {}),
-    }
+class DeleteVhost(DefinitionCommand, frozen=True, tag="delete_vhost"):
+    vhost: str
 
 
-def set_user_limits(user: str, limits: Mapping[str, object]) -> Command:
-    """Build a command that changes the named limits of a user. A negative value removes a limit.
+class SetUser(DefinitionCommand, frozen=True, tag="set_user"):
+    """None leaves a field unchanged, and an empty ``password_hash`` removes the password."""
 
-    Raise ``AmqpError`` 406 for an unknown limit.
-    """
-    check_limits(limits, "user")
-    return {"op": "set_user_limits", "user": user, "limits": dict(limits)}
+    user: str
+    password_hash: str | None = None
+    tags: Sequence[str] | None = None
+    limits: Mapping[str, int] | None = None
 
-
-def delete_user(name: str) -> Command:
-    return {"op": "delete_user", "user": name}
-
-
-def set_permissions(user: str, vhost: str, configure: str, write: str, read: str) -> Command:
-    """Build a command that sets permissions. Raise ``AmqpError`` 406 for an invalid regular expression."""
-    for pattern in (configure, write, read):
-        check_pattern(pattern)
-    return {
-        "op": "set_permissions",
-        "user": user,
-        "vhost": vhost,
-        "configure": configure,
-        "write": write,
-        "read": read,
-    }
+    def validate(self) -> None:
+        if self.password_hash:
+            parse_hash(self.password_hash)
+        check_limits(self.limits or {}, "user")
 
 
-def clear_permissions(user: str, vhost: str) -> Command:
-    return {"op": "clear_permissions", "user": user, "vhost": vhost}
+class SetUserLimits(DefinitionCommand, frozen=True, tag="set_user_limits"):
+    user: str
+    limits: Mapping[str, int]
+    """The limits to change. A negative value removes one."""
+
+    def validate(self) -> None:
+        check_limits(self.limits, "user")
 
 
-def set_topic_permissions(user: str, vhost: str, exchange: str, write: str, read: str) -> Command:
-    """Build a command that sets the routing keys that a user may use on a topic exchange.
-
-    Raise ``AmqpError`` 406 for an invalid regular expression.
-    """
-    for pattern in (write, read):
-        check_pattern(pattern)
-    return {
-        "op": "set_topic_permissions",
-        "user": user,
-        "vhost": vhost,
-        "exchange": exchange,
-        "write": write,
-        "read": read,
-    }
+class DeleteUser(DefinitionCommand, frozen=True, tag="delete_user"):
+    user: str
 
 
-def clear_topic_permissions(user: str, vhost: str, exchange: str | None = None) -> Command:
-    """Build a command that clears topic permissions on ``exchange``, or on all exchanges if it is None."""
-    return {"op": "clear_topic_permissions", "user": user, "vhost": vhost, "exchange": exchange}
+class SetPermissions(DefinitionCommand, frozen=True, tag="set_permissions"):
+    user: str
+    vhost: str
+    permission: Permission
+
+    def validate(self) -> None:
+        for pattern in (self.permission.configure, self.permission.write, self.permission.read):
+            check_pattern(pattern)
 
 
-def set_vhost_limits(vhost: str, limits: Mapping[str, int]) -> Command:
-    """Build a command that replaces all limits of a vhost. Raise ``AmqpError`` 406 for an unknown limit."""
-    check_limits(dict(limits))
-    return {"op": "set_vhost_limits", "vhost": vhost, "limits": dict(limits)}
+class ClearPermissions(DefinitionCommand, frozen=True, tag="clear_permissions"):
+    user: str
+    vhost: str
 
 
-def set_policy(vhost: str, policy: Policy, operator: bool = False) -> Command:
-    """Build a command that sets a policy or operator policy. Raise ``AmqpError`` 406 if it is invalid."""
-    check_policy(policy, operator)
-    return {
-        "op": "set_policy",
-        "vhost": vhost,
-        "operator": operator,
-        **fields_to_json(policy),
-    }
+class SetTopicPermissions(DefinitionCommand, frozen=True, tag="set_topic_permissions"):
+    user: str
+    vhost: str
+    exchange: str
+    permission: TopicPermission
+
+    def validate(self) -> None:
+        for pattern in (self.permission.write, self.permission.read):
+            check_pattern(pattern)
 
 
-def delete_policy(vhost: str, name: str, operator: bool = False) -> Command:
-    return {"op": "delete_policy", "vhost": vhost, "name": name, "operator": operator}
+class ClearTopicPermissions(DefinitionCommand, frozen=True, tag="clear_topic_permissions"):
+    user: str
+    vhost: str
+    exchange: str | None = None
+
+
+class SetPolicy(DefinitionCommand, frozen=True, tag="set_policy"):
+    vhost: str
+    policy: Policy
+    is_operator: bool = False
+
+    def validate(self) -> None:
+        check_policy(self.policy, self.is_operator)
+
+
+class DeletePolicy(DefinitionCommand, frozen=True, tag="delete_policy"):
+    vhost: str
+    name: str
+    is_operator: bool = False
 
 
 # Runtime parameters
 
 
-def set_parameter(parameter: Parameter, is_paused: bool | None = None) -> Command:
-    """Build a command that stores a result of ``admit_parameter``. Its result is ``{"created": bool}``.
+class SetParameter(DefinitionCommand, frozen=True, tag="set_parameter"):
+    parameter: Parameter
+    """A result of ``admit_parameter``. Its revision and pause are ignored."""
+    is_paused: bool | None = None
+    """None leaves the pause unchanged."""
 
-    An ``is_paused`` of None leaves the pause unchanged.
+
+class ParameterCommand(DefinitionCommand, frozen=True):
+    vhost: str
+    component: str
+    name: str
+
+
+class DeleteParameter(ParameterCommand, frozen=True, tag="delete_parameter"):
+    revision: int | None = None
+    """If set, the command is rejected (404) for any other revision."""
+
+
+class PauseLink(ParameterCommand, frozen=True, tag="pause_link"):
+    is_paused: bool
+
+
+class RestartLink(ParameterCommand, frozen=True, tag="restart_link"):
+    pass
+
+
+class AssignLink(Command, frozen=True, tag="assign_link"):
+    """A compare-and-set of a link's holder. A ``holder`` of None also deletes the link's checkpoint."""
+
+    vhost: str
+    link: str
+    previous: int | None
+    holder: int | None
+
+
+class SetLinkCheckpoint(DefinitionCommand, frozen=True, tag="set_link_checkpoint"):
+    vhost: str
+    link: str
+    checkpoint: Mapping[str, Any]
+    holder: int | None = None
+    """If set, the command is rejected (406) if the link has another holder."""
+
+
+# Exchanges, bindings and queues
+
+
+class DeclareExchange(DefinitionCommand, frozen=True, tag="declare_exchange"):
+    exchange: Exchange
+    placement: Placement = Placement()
+    """For the internal queue of a delayed exchange."""
+
+
+class DeleteExchange(DefinitionCommand, frozen=True, tag="delete_exchange"):
+    vhost: str
+    name: str
+    if_unused: bool = False
+    if_postponed: bool = False
+    """Delete the exchange only if its automatic removal is still postponed."""
+    is_replaced: bool = False
+    """True if a standby declares it again. The command then has a budget, and is alone in its ``Replicate``."""
+
+
+class Bind(DefinitionCommand, frozen=True, tag="bind"):
+    binding: Binding
+    connection: str = ""
+
+
+class Unbind(DefinitionCommand, frozen=True, tag="unbind"):
+    binding: Binding
+    connection: str = ""
+
+
+class DeclareQueue(DefinitionCommand, frozen=True, tag="declare_queue"):
+    queue: QueueInfo
+    """Its ``group`` and ``uid`` are assigned when the command is applied."""
+    placement: Placement = Placement()
+    """For a queue that has neither a home node nor replicas."""
+
+
+class DeleteQueue(DefinitionCommand, frozen=True, tag="delete_queue"):
+    vhost: str
+    name: str
+    group: int | None = None
+    reason: Reason = Reason.DELETED
+
+
+class DeleteQueuesOfConnection(Command, frozen=True, tag="delete_queues_of_connection"):
+    connection: str
+
+
+class SetReplicas(Command, frozen=True, tag="set_replicas"):
+    vhost: str
+    name: str
+    group: int
+    replicas: Sequence[int]
+    """The preferred leader is first."""
+
+
+class ChangeMqttSessions(Command, frozen=True, tag="change_mqtt_sessions"):
+    changes: Sequence[AnySessionChange]
+    now_ms: int
+
+
+# The standby site
+
+
+class ChangeSite(Command, frozen=True, tag="change_site"):
+    """Copies the ``fields`` of ``values`` to the site's record."""
+
+    version: int
+    fields: tuple[str, ...]
+    values: Site
+    if_empty: bool = False
+
+
+class Replicate(Command, frozen=True, tag="replicate"):
+    version: int
+    commands: Sequence[AnyDefinitionCommand]
+
+
+class AddQueue(DefinitionCommand, frozen=True, tag="add_queue"):
+    queue: QueueInfo
+    placement: Placement
+
+
+class RetireQueue(DefinitionCommand, frozen=True, tag="retire_queue"):
+    group: int
+    successor: int = 0
+    type: str = ""
+    is_rolled_back: bool = False
+
+
+if TYPE_CHECKING:
+    AnyCommand = Command
+    AnyDefinitionCommand = DefinitionCommand
+else:
+    AnyCommand, AnyDefinitionCommand = codec.get_union(Command), codec.get_union(DefinitionCommand)
+
+
+class Proposal(Struct, frozen=True):
+    """The payload of a log entry. Unless ``serial`` is 0, it is applied at most once (see ``result_cache``)."""
+
+    SINCE_FORMAT: ClassVar[int] = 16
+    command: AnyCommand
+    boot: int = 0
+    serial: int = 0
+    low: int = 0
+    """The lowest serial for which the sender still awaits a result. Older results are discarded."""
+    performed_by: str = ""
+    """The user who requested the command, if any. Applying it ignores the name."""
+    budget_bytes: int | None = None
+    """See ``metadata.budget``. Without a budget, the command is applied in one step."""
+
+
+class UnknownCommand(Exception):
+    """A command written by a newer release, which this node cannot apply.
+
+    Skipping it would make this replica diverge permanently, so the node must stop and be upgraded.
     """
-    fields = {key: getattr(parameter, key) for key in ("vhost", "component", "name", "value", "owner")}
-    return {"op": "set_parameter", **fields, "is_sealed": parameter.is_sealed, "is_paused": is_paused}
 
 
-def delete_parameter(vhost: str, component: str, name: str, revision: int | None = None) -> Command:
-    """Build a command that deletes a parameter. It is rejected (404) if that has another ``revision``."""
-    return {
-        "op": "delete_parameter",
-        "vhost": vhost,
-        "component": component,
-        "name": name,
-        "revision": revision,
-    }
+def encode_proposal(proposal: Proposal, cluster_format: int) -> bytes:
+    """Return the payload for the log. Raise ``AmqpError`` 406 unless every replica is able to decode it."""
+    try:
+        check_format(proposal, cluster_format)
+        payload = codec.encode(proposal)
+        codec.decode(payload, Proposal)  # A constructor does not validate its arguments.
+    except (FormatTooOld, ValueError, TypeError, RecursionError) as error:
+        raise errors.precondition_failed(f"cannot propose {proposal.command.op}: {error}") from error
+    return payload
 
 
-def pause_link(vhost: str, component: str, name: str, is_paused: bool) -> Command:
-    return {"op": "pause_link", "vhost": vhost, "component": component, "name": name, "on": is_paused}
+def decode_proposal(payload: bytes) -> Proposal:
+    try:
+        return codec.decode(payload, Proposal)
+    except ValueError as error:
+        raise UnknownCommand(
+            f"a metadata command is unknown ({error}): this node is too old; upgrade it"
+        ) from error
 
 
-def restart_link(vhost: str, component: str, name: str) -> Command:
-    return {"op": "restart_link", "vhost": vhost, "component": component, "name": name}
+def get_vhost(command: Command) -> str | None:
+    """Return the virtual host that a command changes, if it names one."""
+    if isinstance(command, DeclareExchange | DeclareQueue | AddQueue | Bind | Unbind | SetParameter):
+        command = getattr(command, command.__struct_fields__[0])
+    return getattr(command, "vhost", None)
 
 
-def assign_link(vhost: str, link: str, previous: int | None, holder: int | None) -> Command:
-    """Build a compare-and-set of a link's holder. A ``holder`` of None also deletes the link's checkpoint."""
-    return {"op": "assign_link", "vhost": vhost, "link": link, "previous": previous, "holder": holder}
-
-
-def set_link_checkpoint(vhost: str, link: str, checkpoint: object, holder: int | None = None) -> Command:
-    """Build a command that stores a link's progress. It is rejected (406) if the link has another ``holder``."""
-    return {
-        "op": "set_link_checkpoint",
-        "vhost": vhost,
-        "link": link,
-        "checkpoint": checkpoint,
-        "holder": holder,
-    }
-
-
-# Exchanges and bindings
-
-
-def declare_exchange(
-    exchange: Exchange, size: int = 0, nodes: Collection[int] = (), local: int = 0
-) -> Command:
-    """Build a command that declares an exchange. Its result is ``{"created": bool}``.
-
-    ``size``, ``nodes`` and ``local`` place a delayed exchange's internal queue (see ``declare_queue``).
-    """
-    return {
-        "op": "declare_exchange",
-        **fields_to_json(exchange),
-        "place": {"size": size, "nodes": sorted(nodes), "local": local},
-    }
-
-
-def delete_exchange(vhost: str, name: str, if_unused: bool = False) -> Command:
-    return {"op": "delete_exchange", "vhost": vhost, "name": name, "if_unused": if_unused}
-
-
-def finish_auto_delete(vhost: str, name: str) -> Command:
-    """Build a command that deletes an exchange only if its automatic removal is still postponed."""
-    return {**delete_exchange(vhost, name), "if_postponed": True}
-
-
-def bind(binding: Binding, connection: str) -> Command:
-    """Build a command that adds a binding. It is rejected for a queue exclusive to another connection."""
-    return {"op": "bind", "connection": connection, **fields_to_json(binding)}
-
-
-def unbind(binding: Binding, connection: str) -> Command:
-    """Build a command that removes a binding if it exists."""
-    return {"op": "unbind", "connection": connection, **fields_to_json(binding)}
-
-
-# Queues
-
-
-def declare_queue(
-    queue: QueueInfo,
-    size: int = 0,
-    nodes: Collection[int] = (),
-    local: int = 0,
-    *,
-    prefers_local: bool = False,
-) -> Command:
-    """Build a command that declares ``queue``. Its result is ``{"created": bool, "group": int}``.
-
-    The group number is assigned when the command is applied. A transient queue specifies its home node. A
-    replicated queue either lists its replicas, or gets ``size`` replicas chosen from ``nodes`` (the live
-    nodes), where ``local`` is the client's node. The choice is made when the command is applied, so that
-    concurrent declarations on different nodes are still spread evenly. ``choose_replicas`` describes
-    ``prefers_local``.
-    """
-    fields = fields_to_json(queue)
-    del fields["group"], fields["uid"]
-    return {
-        "op": "declare_queue",
-        **fields,
-        "place": {"size": size, "nodes": sorted(nodes), "local": local, "prefers_local": prefers_local},
-    }
-
-
-def delete_queue(vhost: str, name: str, group: int | None = None, reason: Reason = Reason.DELETED) -> Command:
-    """Build a command that deletes a queue. Its result is ``{"deleted": bool}``.
-
-    Pass ``group`` to avoid deleting a newer queue with the same name.
-    """
-    return {"op": "delete_queue", "vhost": vhost, "name": name, "group": group, "reason": reason.value}
-
-
-def delete_queues_of_connection(connection: str) -> Command:
-    """Build a command that deletes a closed connection's exclusive queues and rejects later ones."""
-    return {"op": "delete_queues_of_connection", "connection": connection}
-
-
-def set_replicas(vhost: str, name: str, group: int, replicas: Iterable[int]) -> Command:
-    """Build a command that sets the queue's replica nodes, with the preferred leader first."""
-    return {"op": "set_replicas", "vhost": vhost, "name": name, "group": group, "replicas": list(replicas)}
+def change_site(version: int, changes: Mapping[str, object], *, if_empty: bool = False) -> ChangeSite:
+    return ChangeSite(version, tuple(changes), Site().with_changes(changes), if_empty)

@@ -163,3 +163,5 @@ Event = (
     | NodeRemoved
     | SiteChanged
 )
+Applied = tuple[object, list[Event]]
+"""The JSON result of a command, and its events."""

@@ -7,21 +7,16 @@ difference of sets, whatever their histories are. Queues are listed separately, 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import ClassVar, Final
 
-from brokers.embedded.engine.core.messages.table_values import (
-    Arguments,
-    arguments_from_json,
-    arguments_to_json,
-    canonical_json,
-    fields_to_json,
-    to_compact_json,
-)
-from brokers.embedded.engine.core.metadata import events
-from brokers.embedded.engine.core.metadata.budget import with_budget
-from brokers.embedded.engine.core.metadata.commands import Command, set_link_checkpoint, set_parameter
+from msgspec import Struct, structs
+
+from brokers.embedded.engine.core.messages.table_values import Arguments, canonical_json, to_compact_json
+from brokers.embedded.engine.core.metadata import codec, commands, events
+from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.core.metadata.policies import USER_LIMITS
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, is_replicated
@@ -36,48 +31,24 @@ from brokers.embedded.engine.core.metadata.topology import (
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
-
-class _Kind(NamedTuple):
-    """The fields that identify a definition, and those that turn its command into the one that removes it."""
-
-    key: Sequence[str]
-    removal: Mapping[str, object] | None = None
-
-
-_KINDS: Final = {
-    "set_global_parameter": _Kind(["name"], {"op": "delete_global_parameter"}),
-    "set_vhost": _Kind(["vhost"], {"op": "delete_vhost"}),
-    "set_deletion_protection": _Kind(["vhost"], {"on": False}),
-    "set_tracing": _Kind(["vhost"]),
-    "set_vhost_limits": _Kind(["vhost"]),
-    "set_user": _Kind(["user"], {"op": "delete_user"}),
-    "set_permissions": _Kind(["user", "vhost"], {"op": "clear_permissions"}),
-    "set_topic_permissions": _Kind(["user", "vhost", "exchange"], {"op": "clear_topic_permissions"}),
-    "set_policy": _Kind(["vhost", "name", "operator"], {"op": "delete_policy"}),
-    "set_parameter": _Kind(["vhost", "component", "name"], {"op": "delete_parameter"}),
-    "set_link_checkpoint": _Kind(["vhost", "link"], {"checkpoint": {}}),
-    "declare_exchange": _Kind(["vhost", "name"], {"op": "delete_exchange", "if_unused": False}),
-    "bind": _Kind(["vhost", "source", "kind", "destination", "routing_key", "arguments"], {"op": "unbind"}),
-}
-"""The kinds of definition by ``op``. Each may depend on earlier ones."""
-_KEYS: Final[Mapping[object, Sequence[str]]] = {
-    op: kind.key for added, kind in _KINDS.items() for op in (added, (kind.removal or {}).get("op", added))
-}
+_KINDS: Final = (
+    *(commands.SetGlobalParameter, commands.SetVhost, commands.SetDeletionProtection, commands.SetTracing),
+    *(commands.SetVhostLimits, commands.SetUser, commands.SetPermissions, commands.SetTopicPermissions),
+    *(commands.SetPolicy, commands.SetParameter, commands.SetLinkCheckpoint, commands.DeclareExchange),
+    commands.Bind,
+)
+"""The kinds of definition. Each may depend on earlier ones."""
 
 
-class SourceQueue(NamedTuple):
+class SourceQueue(Struct, frozen=True):
     """A replicated queue of the primary, with its Raft group there."""
 
+    SINCE_FORMAT: ClassVar[int] = 16
     group: int
     vhost: str
     name: str
     type: str
     arguments: Arguments
-
-    @classmethod
-    def decode(cls, line: bytes) -> SourceQueue:
-        group, vhost, name, type_, arguments = json.loads(line)
-        return cls(group, vhost, name, type_, arguments_from_json(arguments))
 
     def find_local(self, state: MetadataState) -> QueueInfo | None:
         """Return the queue with the same name on this site."""
@@ -93,9 +64,7 @@ class SourceQueue(NamedTuple):
 def encode_queues(state: MetadataState) -> Iterator[bytes]:
     """Yield a line for each replicated queue. Later changes of the state do not affect the lines."""
     return (
-        to_compact_json(
-            [queue.group, queue.vhost, queue.name, queue.type, arguments_to_json(queue.arguments)]
-        ).encode()
+        codec.encode(SourceQueue(queue.group, queue.vhost, queue.name, queue.type, queue.arguments))
         for queue in tuple(state.queues())
         if is_replicated(queue)
     )
@@ -104,79 +73,54 @@ def encode_queues(state: MetadataState) -> Iterator[bytes]:
 def encode_definitions(state: MetadataState) -> Iterator[bytes]:
     """Yield a line for each replicated definition. Later changes of the state do not affect the lines."""
     vhosts = [vhost for vhost in state.vhosts.values() if vhost.name not in LOCAL_VHOSTS]
-    commands = chain(list(_describe_access(state)), *map(_describe_vhost, vhosts))
-    return chain(map(_encode, commands), encode_checkpoints(state))
+    definitions = chain(list(_describe_access(state)), *map(_describe_vhost, vhosts))
+    return chain(map(_encode, definitions), encode_checkpoints(state))
 
 
 def encode_checkpoints(state: MetadataState) -> Iterator[bytes]:
     vhosts = state.vhosts.values()
     items = [(vhost.name, *item) for vhost in vhosts for item in vhost.link_checkpoints.items()]
-    return (_encode(set_link_checkpoint(*item)) for item in items)
+    return (_encode(commands.SetLinkCheckpoint(*item)) for item in items)
 
 
 def is_checkpoint(line: bytes) -> bool:
     return line.startswith(b'{"checkpoint":')  # The keys are sorted.
 
 
-def _encode(command: Command) -> bytes:
-    return to_compact_json(command, sort_keys=True).encode()
+def _encode(command: DefinitionCommand) -> bytes:
+    return to_compact_json(codec.to_json(command), sort_keys=True).encode()
 
 
-def _describe_access(state: MetadataState) -> Iterator[Command]:
+def _describe_access(state: MetadataState) -> Iterator[DefinitionCommand]:
     for name, value in state.global_parameters.items():
         if name != CLUSTER_NAME:
-            yield {"op": "set_global_parameter", "name": name, "value": value}
+            yield commands.SetGlobalParameter(name, value)
     for name, user in state.users.items():
         limits = dict.fromkeys(USER_LIMITS, -1) | state.user_limits.get(name, {})
-        yield {
-            "op": "set_user",
-            "user": name,
-            "password_hash": user.password_hash,
-            "tags": user.tags,
-            "limits": limits,
-        }
+        yield commands.SetUser(name, user.password_hash, user.tags, limits)
         for vhost, granted in state.permissions.get(name, {}).items():
             if vhost not in LOCAL_VHOSTS:
-                yield {"op": "set_permissions", "user": name, "vhost": vhost, **fields_to_json(granted)}
+                yield commands.SetPermissions(name, vhost, granted)
         for vhost, exchanges in state.topic_permissions.get(name, {}).items():
             for exchange, topics in () if vhost in LOCAL_VHOSTS else exchanges.items():
-                scope = {"user": name, "vhost": vhost, "exchange": exchange}
-                yield {"op": "set_topic_permissions", **scope, **fields_to_json(topics)}
+                yield commands.SetTopicPermissions(name, vhost, exchange, topics)
 
 
-def _describe_vhost(vhost: VHost) -> Iterator[Command]:
+def _describe_vhost(vhost: VHost) -> Iterator[DefinitionCommand]:
     # Collections are copied at once, and their items are immutable.
     name, queues = vhost.name, dict(vhost.queues)
-    settings: list[Command] = [
-        {
-            "op": "set_vhost",
-            "vhost": name,
-            "description": vhost.description,
-            "tags": vhost.tags,
-            "default_queue_type": vhost.default_queue_type,
-        },
-        {"op": "set_deletion_protection", "vhost": name, "on": vhost.is_protected},
-        {"op": "set_tracing", "vhost": name, "on": vhost.tracing},
-        {"op": "set_vhost_limits", "vhost": name, "limits": vhost.limits},
-        *(set_parameter(parameter, parameter.is_paused) for parameter in vhost.parameters.values()),
-        *(
-            {"op": "set_policy", "vhost": name, "operator": is_operator, **fields_to_json(policy)}
-            for is_operator, policies in ((False, vhost.policies), (True, vhost.operator_policies))
-            for policy in policies.values()
-        ),
+    settings = [
+        commands.SetVhost(name, vhost.description, vhost.tags, vhost.default_queue_type),
+        commands.SetDeletionProtection(name, vhost.is_protected),
+        commands.SetTracing(name, vhost.tracing),
+        commands.SetVhostLimits(name, vhost.limits),
+        *(commands.SetParameter(replace(p, revision=0), p.is_paused) for p in vhost.parameters.values()),
+        *(commands.SetPolicy(name, policy) for policy in vhost.policies.values()),
+        *(commands.SetPolicy(name, policy, is_operator=True) for policy in vhost.operator_policies.values()),
     ]
-    return chain(
-        settings,
-        (
-            {"op": "declare_exchange", **fields_to_json(exchange)}
-            for exchange in tuple(vhost.exchanges.values())
-        ),
-        (
-            {"op": "bind", "connection": "", **fields_to_json(binding)}
-            for binding in tuple(vhost.bindings)
-            if _is_replicated_definition(binding, queues)
-        ),
-    )
+    bindings = (binding for binding in tuple(vhost.bindings) if _is_replicated_definition(binding, queues))
+    exchanges = tuple(vhost.exchanges.values())
+    return chain(settings, map(commands.DeclareExchange, exchanges), map(commands.Bind, bindings))
 
 
 def _is_replicated_definition(definition: Definition, queues: Mapping[str, QueueInfo]) -> bool:
@@ -205,51 +149,85 @@ class DefinitionChanges:
 
     def __init__(self, state: MetadataState) -> None:
         self._state = state
-        self._additions: dict[str, dict[str, Command]] = {op: {} for op in _KINDS}
-        self._removals: dict[str, list[Command]] = {op: [] for op in _KINDS}
-        self._replaced_exchanges: list[Command] = []
-        self.unknown: list[str] = []
-        """The ``op`` of each addition that this release does not know."""
+        self._additions: dict[type, dict[str, DefinitionCommand]] = {kind: {} for kind in _KINDS}
+        self._removals: dict[type, list[DefinitionCommand]] = {kind: [] for kind in _KINDS}
+        self._replaced_exchanges: list[DefinitionCommand] = []
+        self.unknown: set[str] = set()
+        """The ``op`` of each addition that this release does not know, or that has an unknown field."""
 
     def add(self, line: bytes) -> None:
         """Record a definition that only the primary has."""
-        command = json.loads(line)
-        if command["op"] in _KINDS:
-            self._additions[command["op"]][describe_change(command)] = command
-        else:
-            self.unknown.append(command["op"])
+        try:
+            command = codec.decode(line, commands.AnyDefinitionCommand)
+            self._additions[type(command)][describe_change(command)] = command
+        except (ValueError, KeyError):
+            self.unknown.add(json.loads(line)["op"])
 
     def remove(self, line: bytes) -> None:
         """Record a definition that only this site has. Call this after all additions."""
-        command = json.loads(line)
-        op, removal = command["op"], _KINDS[command["op"]].removal
+        command = codec.decode(line, commands.AnyDefinitionCommand)
+        removal = _get_removal(command)
         # A virtual host that waits for its deletion keeps its settings, so a removal without effect would repeat.
-        if removal is None or removal.items() <= command.items():
+        # An unknown addition may be a newer form of the same definition.
+        if removal == command or command.op in self.unknown:
             return
-        if describe_change(command) not in self._additions[op]:
+        if describe_change(command) not in self._additions[type(command)]:
             if not self._has_messages(command):
-                self._removals[op].append({**command, **removal})
-        elif op == "declare_exchange":  # All other commands overwrite a definition.
-            self._replaced_exchanges.append(with_budget({**command, **removal}))
+                self._removals[type(command)].append(removal)
+        elif isinstance(removal, commands.DeleteExchange):  # All other commands overwrite a definition.
+            self._replaced_exchanges.append(structs.replace(removal, is_replaced=True))
 
-    def _has_messages(self, command: Mapping[str, Any]) -> bool:
+    def _has_messages(self, command: DefinitionCommand) -> bool:
         """Return whether a removal would delete queues, which has to wait for a complete round."""
-        if command["op"] == "set_vhost":
-            vhost = self._state.vhosts.get(command["vhost"])
+        if isinstance(command, commands.SetVhost):
+            vhost = self._state.vhosts.get(command.vhost)
             return vhost is not None and bool(vhost.queues or vhost.delay_queues)
-        return (command["op"], command.get("type")) == ("declare_exchange", DELAYED_EXCHANGE_TYPE)
+        return (
+            isinstance(command, commands.DeclareExchange) and command.exchange.type == DELAYED_EXCHANGE_TYPE
+        )
 
-    def before_queues(self) -> Iterable[Command]:
+    def before_queues(self) -> Iterable[DefinitionCommand]:
         """Return the commands that must be applied before the primary's new queues are declared."""
-        additions = (by_key.values() for op, by_key in self._additions.items() if op != "bind")
+        additions = (by_key.values() for kind, by_key in self._additions.items() if kind is not commands.Bind)
         return chain(self._replaced_exchanges, *additions)
 
-    def after_queues(self) -> Iterable[Command]:
+    def after_queues(self) -> Iterable[DefinitionCommand]:
         """Return the remaining commands. An auto-delete exchange gains its new bindings before it loses the old."""
-        return chain(self._additions["bind"].values(), *reversed(self._removals.values()))
+        return chain(self._additions[commands.Bind].values(), *reversed(self._removals.values()))
 
 
-def describe_change(command: Command) -> str:
+def _get_removal(command: DefinitionCommand) -> DefinitionCommand:
+    """Return the command that undoes a definition. Any other command is returned unchanged."""
+    match command:
+        case commands.SetGlobalParameter(name):
+            return commands.DeleteGlobalParameter(name)
+        case commands.SetVhost(vhost):
+            return commands.DeleteVhost(vhost)
+        case commands.SetDeletionProtection(vhost):
+            return commands.SetDeletionProtection(vhost, False)
+        case commands.SetUser(user):
+            return commands.DeleteUser(user)
+        case commands.SetPermissions(user, vhost):
+            return commands.ClearPermissions(user, vhost)
+        case commands.SetTopicPermissions(user, vhost, name):
+            return commands.ClearTopicPermissions(user, vhost, name)
+        case commands.SetPolicy(vhost, policy, is_operator):
+            return commands.DeletePolicy(vhost, policy.name, is_operator)
+        case commands.SetParameter(parameter):
+            return commands.DeleteParameter(parameter.vhost, parameter.component, parameter.name)
+        case commands.SetLinkCheckpoint(vhost, link):
+            return commands.SetLinkCheckpoint(vhost, link, {})
+        case commands.DeclareExchange(exchange):
+            return commands.DeleteExchange(exchange.vhost, exchange.name)
+        case commands.Bind(binding):
+            return commands.Unbind(binding)
+        case commands.AddQueue(queue):
+            return commands.DeleteQueue(queue.vhost, queue.name)
+    return command
+
+
+def describe_change(command: DefinitionCommand) -> str:
     """Return the ``op`` of a command and the fields that identify its definition or queue, but no secrets."""
-    fields = _KEYS.get(command["op"]) or [name for name in ("vhost", "name", "group") if name in command]
-    return f"{command['op']} {json.dumps({name: command[name] for name in fields})}"
+    fields = codec.to_json(_get_removal(command))
+    del fields["op"]
+    return f"{command.op} {json.dumps(fields.get('binding', fields))}"

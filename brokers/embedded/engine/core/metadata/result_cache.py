@@ -1,7 +1,7 @@
 """The cache of results that applies each metadata command at most once.
 
 After a leader change, a node cannot know whether its command was committed, so it sends the command again.
-Each command has the ID ``[boot, serial]`` and is applied once; a duplicate gets the cached result. The sender
+Each command has the ID (boot, serial) and is applied once; a duplicate gets the cached result. The sender
 includes ``low``, the lowest serial that it still awaits, so that older results can be discarded (RIFL, SOSP
 2015, section 3).
 
@@ -10,28 +10,26 @@ All limits are counts, never times, so that all replicas evict the same entries.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from msgspec import Struct
 
-CachedResult = tuple[list[object] | None, object]
-"""The stored result of a metadata command: (error as JSON or None, value as JSON)."""
+from brokers.embedded.engine.core.amqp.errors import Scope
+
+CachedResult = tuple[tuple[int, str, Scope] | None, object]
+"""The stored result of a metadata command: (the error's code, text and scope, or None, value as JSON)."""
 
 MAX_RESULTS = 1024
 MAX_PROCESSES = 1024
 MAX_ENDED_PROCESSES = 1024
 
 
-class ProcessResults:
+class ProcessResults(Struct):
     """The cached command results of one node process.
 
     Results for sequence numbers below ``floor`` have been discarded.
     """
 
-    __slots__ = ("floor", "results")
-
-    def __init__(self, floor: int = 0, results: Mapping[int, CachedResult] | None = None) -> None:
-        self.floor = floor
-        self.results: dict[int, CachedResult] = dict(results or {})
+    floor: int = 0
+    results: dict[int, CachedResult] = {}
 
     def record(self, serial: int, result: CachedResult, low: int) -> None:
         self.results[serial] = result
@@ -48,12 +46,11 @@ class ProcessResults:
                 del self.results[serial]
 
 
-class ResultCache:
+class ResultCache(Struct):
     """The cached command results of all node processes, least recently active first, and the IDs of ended ones."""
 
-    def __init__(self) -> None:
-        self._by_boot: dict[int, ProcessResults] = {}
-        self._ended: dict[int, None] = {}
+    by_boot: dict[int, ProcessResults] = {}
+    ended: dict[int, None] = {}
 
     def find(self, boot: int, serial: int) -> CachedResult | None:
         """Return the cached result of a duplicate command, or None for a new command.
@@ -62,12 +59,12 @@ class ResultCache:
             StaleCommand: If the result was already discarded, or the sending process has ended. The command
                 must not be applied.
         """
-        if boot in self._ended:
+        if boot in self.ended:
             raise StaleCommand(
                 f"metadata command {serial} was not applied: the node process that sent it (boot ID "
                 f"{boot}) has ended"
             )
-        process = self._by_boot.get(boot)
+        process = self.by_boot.get(boot)
         if process is None:
             return None
         result = process.results.get(serial)
@@ -79,42 +76,20 @@ class ResultCache:
         return result
 
     def record(self, boot: int, serial: int, result: CachedResult, low: int = 0) -> None:
-        if boot in self._ended:
+        if boot in self.ended:
             return
-        process = self._by_boot.pop(boot, None) or ProcessResults()
-        self._by_boot[boot] = process
+        process = self.by_boot.pop(boot, None) or ProcessResults()
+        self.by_boot[boot] = process
         process.record(serial, result, low)
-        while len(self._by_boot) > MAX_PROCESSES:
-            del self._by_boot[next(iter(self._by_boot))]
+        while len(self.by_boot) > MAX_PROCESSES:
+            del self.by_boot[next(iter(self.by_boot))]
 
     def end(self, boot: int) -> None:
         """Discard the cached results of a node process that has ended, and reject its late commands."""
-        self._by_boot.pop(boot, None)
-        self._ended[boot] = None
-        while len(self._ended) > MAX_ENDED_PROCESSES:
-            del self._ended[next(iter(self._ended))]
-
-    def to_json(self) -> dict[str, object]:
-        return {
-            "open": [
-                [
-                    boot,
-                    process.floor,
-                    [[serial, *result] for serial, result in process.results.items()],
-                ]
-                for boot, process in self._by_boot.items()
-            ],
-            "ended": list(self._ended),
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> ResultCache:
-        cache = cls()
-        for boot, floor, results in value["open"]:
-            by_serial = {serial: (error, result) for serial, error, result in results}
-            cache._by_boot[boot] = ProcessResults(floor, by_serial)
-        cache._ended = dict.fromkeys(value["ended"])
-        return cache
+        self.by_boot.pop(boot, None)
+        self.ended[boot] = None
+        while len(self.ended) > MAX_ENDED_PROCESSES:
+            del self.ended[next(iter(self.ended))]
 
 
 class StaleCommand(Exception):

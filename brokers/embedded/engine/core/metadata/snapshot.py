@@ -1,25 +1,18 @@
 """Metadata snapshots: the whole state as compact JSON.
 
 Items are written and restored in insertion order, which is the same on all replicas, so replicas that applied
-the same commands produce identical snapshots. The objects in a vhost are stored as lists of field values, so
-adding a field changes the format.
+the same commands produce identical snapshots.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict, astuple
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT, OLDEST_FORMAT
-from brokers.embedded.engine.core.messages.table_values import (
-    arguments_from_json,
-    fields_to_json,
-    to_compact_json,
-)
+from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata.events import (
     DefinitionsChanged,
     Event,
@@ -51,11 +44,61 @@ from brokers.embedded.engine.core.metadata.topology import (
     NodeInfo,
     Permission,
     QueueInfo,
-    ResourceKind,
     TopicPermission,
     User,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
+
+
+class VHostSnapshot(msgspec.Struct):
+    name: str
+    description: str = ""
+    tags: tuple[str, ...] = ()
+    limits: dict[str, int] = {}
+    tracing: bool = False
+    default_queue_type: str = ""
+    is_protected: bool = False
+    link_holders: dict[str, int] = {}
+    link_checkpoints: dict[str, dict[str, Any]] = {}
+    unused_exchanges: tuple[str, ...] = ()
+    policies: list[Policy] = []
+    operator_policies: list[Policy] = []
+    parameters: list[Parameter] = []
+    exchanges: list[Exchange] = []
+    queues: list[QueueInfo] = []
+    bindings: list[Binding] = []
+    mqtt_subscribed_at: int = 0
+    mqtt_sessions: list[tuple[str, Session]] = []
+    mqtt_wills: list[tuple[str, tuple[Will, ...]]] = []
+
+
+class Snapshot(msgspec.Struct):
+    """The replicated attributes of ``MetadataState``, under the same names."""
+
+    SINCE_FORMAT: ClassVar[int] = 16
+    format: int
+    cluster: str
+    next_group: int
+    next_node: int
+    default_vhost: str
+    last_revision: int = 0
+    users: dict[str, User] = {}
+    user_limits: dict[str, dict[str, int]] = {}
+    permissions: dict[str, dict[str, Permission]] = {}
+    topic_permissions: dict[str, dict[str, dict[str, TopicPermission]]] = {}
+    global_parameters: dict[str, Any] = {}
+    nodes: dict[int, NodeInfo] = {}
+    automatic_balance: bool = True
+    archive: dict[str, Any] = {}
+    result_cache: ResultCache = msgspec.field(default_factory=ResultCache)
+    closed_connections: dict[str, None] = {}
+    site: Site = Site()
+    relocated_groups: tuple[int, ...] = ()
+    vhosts: list[VHostSnapshot] = []
+
+
+_STATE_FIELDS = [name for name in Snapshot.__struct_fields__ if name not in ("relocated_groups", "vhosts")]
+"""The fields that also have the same type in ``MetadataState``."""
 
 
 def dump(state: MetadataState) -> bytes:
@@ -64,170 +107,97 @@ def dump(state: MetadataState) -> bytes:
 
 def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
     """Serialize the state as it is now, one resource at a time. Later changes do not affect the parts."""
-    value = {
-        "format": state.format,
-        "cluster": state.cluster,
-        "next_group": state.next_group,
-        "next_node": state.next_node,
-        "users": [_field_values(user) for user in state.users.values()],
-        "permissions": [
-            [user, vhost, *_field_values(granted)]
-            for user, vhosts in state.permissions.items()
-            for vhost, granted in vhosts.items()
-        ],
-        "topic_permissions": [
-            [user, vhost, exchange, *_field_values(granted)]
-            for user, vhosts in state.topic_permissions.items()
-            for vhost, exchanges in vhosts.items()
-            for exchange, granted in exchanges.items()
-        ],
-        "nodes": [_field_values(node) for node in state.nodes.values()],
-        "automatic_balance": state.automatic_balance,
-        "archive": state.archive,
-        "sessions": state.result_cache.to_json(),
-        "closed_connections": list(state.closed_connections),
-        "user_limits": state.user_limits,
-        "default_vhost": state.default_vhost,
-        "global_parameters": state.global_parameters,
-        "relocated_groups": sorted(state.relocated_groups),
-    }
-    if state.last_revision:
-        value["last_revision"] = state.last_revision
-    if state.site != Site():
-        value["site"] = asdict(state.site)
-    parts = _join_object(to_compact_json(value), {"vhosts": [*map(_dump_vhost, state.vhosts.values())]})
-    return (part.encode("ascii") for part in parts)
+    fields = {name: getattr(state, name) for name in _STATE_FIELDS}
+    head = codec.encode(Snapshot(**fields, relocated_groups=tuple(sorted(state.relocated_groups))))
+    return _join_object(head, {"vhosts": [*map(_dump_vhost, state.vhosts.values())]})
 
 
-def _join_object(fields: str, arrays: Mapping[str, Iterable[Iterable[str]]]) -> Iterator[str]:
-    """Yield the JSON object ``fields``, extended with ``arrays``, whose items are JSON text in parts."""
-    yield fields.removesuffix("}")
+def _join_object(head: bytes, arrays: Mapping[str, Iterable[Iterable[bytes]]]) -> Iterator[bytes]:
+    """Yield the JSON object ``head``, extended with ``arrays``, whose items are JSON text in parts."""
+    yield head.removesuffix(b"}")
     for name, items in arrays.items():
-        yield f',"{name}":['
+        yield f',"{name}":['.encode()
         for number, item in enumerate(items):
             if number:
-                yield ","
+                yield b","
             yield from item
-        yield "]"
-    yield "}"
+        yield b"]"
+    yield b"}"
 
 
-def _field_values(instance: object) -> list[object]:
-    return [*fields_to_json(instance).values()]
-
-
-def _dump_resources(resources: Iterable[object], first_field: int) -> Iterator[list[str]]:
-    # The tuple is built at once, and its items are immutable.
-    return ([to_compact_json(_field_values(item)[first_field:])] for item in tuple(resources))
-
-
-def _dump_vhost(vhost: VHost) -> Iterator[str]:
-    fields = {
-        "name": vhost.name,
-        "description": vhost.description,
-        "tags": list(vhost.tags),
-        "limits": vhost.limits,
-        "tracing": vhost.tracing,
-        "default_queue_type": vhost.default_queue_type,
-        "is_protected": vhost.is_protected,
-    }
-    if vhost.link_holders or vhost.link_checkpoints:
-        fields["links"] = [vhost.link_holders, vhost.link_checkpoints]
-    if vhost.unused_exchanges:
-        fields["unused_exchanges"] = sorted(vhost.unused_exchanges)
-    if vhost.mqtt.subscribed_at:
-        fields["mqtt_subscribed_at"] = vhost.mqtt.subscribed_at
+def _dump_vhost(vhost: VHost) -> Iterator[bytes]:
+    saved = VHostSnapshot(
+        vhost.name,
+        vhost.description,
+        vhost.tags,
+        vhost.limits,
+        vhost.tracing,
+        vhost.default_queue_type,
+        vhost.is_protected,
+        vhost.link_holders,
+        vhost.link_checkpoints,
+        tuple(sorted(vhost.unused_exchanges)),
+        [*vhost.policies.values()],
+        [*vhost.operator_policies.values()],
+        [*vhost.parameters.values()],
+        [*vhost.exchanges.values()],
+        [*vhost.queues.values(), *vhost.delay_queues.values()],
+        [*vhost.bindings],
+        vhost.mqtt.subscribed_at,
+        [*vhost.mqtt.sessions.items()],
+        [*vhost.mqtt.due_wills.items()],
+    )
+    # The lists are copies and their items are immutable, so they can be encoded later.
     arrays = {
-        "policies": _dump_resources(vhost.policies.values(), 0),
-        "operator_policies": _dump_resources(vhost.operator_policies.values(), 0),
-        "exchanges": _dump_resources(vhost.exchanges.values(), 1),
-        "queues": _dump_resources((*vhost.queues.values(), *vhost.delay_queues.values()), 1),
-        "bindings": _dump_resources(vhost.bindings, 1),
+        name: ([codec.encode(item)] for item in items)
+        for name, items in msgspec.structs.asdict(saved).items()
+        if items and isinstance(items, list)
     }
-    if parameters := tuple(vhost.parameters.values()):
-        arrays["parameters"] = ([to_compact_json(astuple(item)[1:])] for item in parameters)
-    for name, items in (("mqtt_sessions", vhost.mqtt.sessions), ("mqtt_wills", vhost.mqtt.due_wills)):
-        if items:
-            arrays[name] = ([to_compact_json(msgspec.to_builtins(item))] for item in tuple(items.items()))
-    return _join_object(to_compact_json(fields), arrays)
-
-
-def _load_policies(value: list[list[Any]]) -> dict[str, Policy]:
-    return {
-        name: Policy(name, pattern, apply_to, priority, arguments_from_json(definition))
-        for name, pattern, apply_to, priority, definition in value
-    }
+    return _join_object(codec.encode(msgspec.structs.replace(saved, **{name: [] for name in arrays})), arrays)
 
 
 def load(data: bytes) -> MetadataState:
     """Deserialize a state. Raise ``ValueError`` if ``data`` is invalid or has another format."""
-    value = json.loads(data)
-    if not isinstance(value, dict) or "format" not in value:
+    content = codec.parse(data)
+    if not isinstance(content, dict) or "format" not in content:
         raise ValueError("cannot load the cluster metadata: the data is not a snapshot of the metadata")
-    if value["format"] not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+    if content["format"] not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
         raise ValueError(
-            f"metadata snapshot has format {value['format']}; this release supports formats "
+            f"metadata snapshot has format {content['format']}; this release supports formats "
             f"{OLDEST_FORMAT} to {NEWEST_FORMAT}"
         )
     try:
-        return _load(value)
-    except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
+        saved, state = msgspec.convert(content, Snapshot, str_keys=True), MetadataState()
+        for name in _STATE_FIELDS:
+            setattr(state, name, getattr(saved, name))
+        for vhost in saved.vhosts:
+            _load_vhost(state, vhost)
+    except (KeyError, msgspec.ValidationError) as error:
         raise ValueError(f"damaged metadata snapshot: {error!r}") from error
-
-
-def _load(value: dict[str, Any]) -> MetadataState:
-    state = MetadataState()
-    state.cluster = value["cluster"]
-    state.format = value["format"]
-    state.next_group = value["next_group"]
-    state.next_node = value["next_node"]
-    state.last_revision = value.get("last_revision", 0)
-    for item in value["vhosts"]:
-        _load_vhost(state, item)
-    state.users = {name: User(name, hash_, tuple(tags)) for name, hash_, tags in value["users"]}
-    state.user_limits = {user: dict(limits) for user, limits in value["user_limits"].items()}
-    for user, vhost, configure, write, read in value["permissions"]:
-        state.permissions.setdefault(user, {})[vhost] = Permission(configure, write, read)
-    for user, vhost, exchange, write, read in value["topic_permissions"]:
-        user_permissions = state.topic_permissions.setdefault(user, {})
-        user_permissions.setdefault(vhost, {})[exchange] = TopicPermission(write, read)
-    state.default_vhost = value["default_vhost"]
-    state.global_parameters = value["global_parameters"]
-    state.nodes = {node[0]: NodeInfo(*node) for node in value["nodes"]}
-    state.automatic_balance = value["automatic_balance"]
-    state.archive = value.get("archive", {})
-    state.result_cache = ResultCache.from_json(value["sessions"])
-    state.closed_connections = dict.fromkeys(value["closed_connections"])
-    state.relocated_groups = set(value["relocated_groups"])
-    state.site = state.site.with_changes(value.get("site", {}))
+    state.relocated_groups = set(saved.relocated_groups)
     return state
 
 
-def _load_vhost(state: MetadataState, value: dict[str, Any]) -> None:
-    vhost = VHost(value["name"], value["description"], value["tags"], state.cascade)
-    state.vhosts[vhost.name] = vhost
-    vhost.limits = dict(value["limits"])
-    vhost.default_queue_type = value["default_queue_type"]
-    vhost.is_protected = value["is_protected"]
-    vhost.tracing = value["tracing"]
-    vhost.set_policies(_load_policies(value["policies"]), _load_policies(value["operator_policies"]))
-    vhost.link_holders, vhost.link_checkpoints = value.get("links", ({}, {}))
-    vhost.mqtt.subscribed_at = value.get("mqtt_subscribed_at", 0)
-    for client_id, session in msgspec.convert(value.get("mqtt_sessions", ()), list[tuple[str, Session]]):
+def _load_vhost(state: MetadataState, saved: VHostSnapshot) -> None:
+    vhost = state.vhosts[saved.name] = VHost(saved.name, saved.description, saved.tags, state.cascade)
+    vhost.limits, vhost.default_queue_type = saved.limits, saved.default_queue_type
+    vhost.is_protected, vhost.tracing = saved.is_protected, saved.tracing
+    vhost.link_holders, vhost.link_checkpoints = saved.link_holders, saved.link_checkpoints
+    vhost.set_policies({p.name: p for p in saved.policies}, {p.name: p for p in saved.operator_policies})
+    vhost.mqtt.subscribed_at = saved.mqtt_subscribed_at
+    for client_id, session in saved.mqtt_sessions:
         vhost.mqtt.store(client_id, session)
-    for client_id, wills in msgspec.convert(value.get("mqtt_wills", ()), list[tuple[str, tuple[Will, ...]]]):
+    for client_id, wills in saved.mqtt_wills:
         vhost.mqtt.store_due_wills(client_id, wills)
-    vhost_name = vhost.name
-    for row in value.get("parameters", ()):
-        vhost.add_parameter(Parameter(vhost_name, *row))
-    for *row, arguments in value["exchanges"]:
-        vhost.add_exchange(Exchange(*[vhost_name, *row, arguments_from_json(arguments)]))
-    for *row, arguments, group, replicas, home, type_, uid in value["queues"]:
-        table = arguments_from_json(arguments)
-        state.add_queue(QueueInfo(*[vhost_name, *row, table, group, tuple(replicas), home, type_, uid]))
-    for source, kind, *row, arguments in value["bindings"]:
-        vhost.bind(Binding(*[vhost_name, source, ResourceKind(kind), *row, arguments_from_json(arguments)]))
-    vhost.unused_exchanges = set(value.get("unused_exchanges", ()))
+    for parameter in saved.parameters:
+        vhost.add_parameter(parameter)
+    for exchange in saved.exchanges:
+        vhost.add_exchange(exchange)
+    for queue in saved.queues:
+        state.add_queue(queue)
+    for binding in saved.bindings:
+        vhost.bind(binding)
+    vhost.unused_exchanges = set(saved.unused_exchanges)
 
 
 def diff_states(before: MetadataState, after: MetadataState) -> list[Event]:

@@ -80,6 +80,8 @@ class MetadataState:
         self.site = Site()
 
         self.cascade = CascadeBudget()
+        self.budget_bytes: int | None = None
+        """The removal budget of the command that is being applied."""
         self.sender_boot = 0
         """The random ID of the process that sent the command that is being applied."""
         self.checkpoint_count = 0

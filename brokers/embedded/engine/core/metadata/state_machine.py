@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -26,9 +25,9 @@ from brokers.embedded.engine.core.metadata.authorization import (
     user_name,
 )
 from brokers.embedded.engine.core.metadata.budget import RemovalBudget
-from brokers.embedded.engine.core.metadata.changes import CHANGES, Change, is_replicated_change
+from brokers.embedded.engine.core.metadata.changes import CHANGES, is_replicated_change
 from brokers.embedded.engine.core.metadata.changes.mqtt import end_unbound_sessions
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.commands import Command, Proposal
 from brokers.embedded.engine.core.metadata.events import (
     Event,
     ExchangeUnused,
@@ -37,16 +36,9 @@ from brokers.embedded.engine.core.metadata.events import (
     NodeRemoved,
 )
 from brokers.embedded.engine.core.metadata.oauth_scopes import Token
-from brokers.embedded.engine.core.metadata.result_cache import CachedResult, StaleCommand
+from brokers.embedded.engine.core.metadata.result_cache import StaleCommand
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission
-
-
-class UnknownCommand(Exception):
-    """A command written by a newer release, which this node cannot apply.
-
-    Skipping it would make this replica diverge permanently, so the node must stop and be upgraded.
-    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,55 +63,42 @@ class Metadata:
         self.generation = 0
         """Incremented whenever routing or permissions may have changed, to invalidate caches. Not replicated."""
 
-    def apply(self, command: Command) -> Result:
-        """Apply one committed command.
+    def apply(self, entry: Proposal | Command) -> Result:
+        """Apply one committed proposal, or a command without a request ID and a budget.
 
         An invalid command yields an error result, identically on all replicas. An unexpected exception
         becomes the ``__cause__`` of that error.
-
-        Raises:
-            UnknownCommand: If the ``op`` comes from a newer release.
         """
-        change = CHANGES.get(str(command.get("op")))
-        if change is None:
-            raise UnknownCommand(f"metadata command {command.get('op')!r} is unknown: this node is too old")
+        proposal = entry if isinstance(entry, Proposal) else Proposal(entry)
+        cache, boot, serial = self.state.result_cache, proposal.boot, proposal.serial
         try:
-            request_id = _parse_request_id(command)
-            cached = (
-                None
-                if request_id is None
-                else self.state.result_cache.find(request_id.boot, request_id.serial)
-            )
+            if serial and (cached := cache.find(boot, serial)):
+                return Result(cached[0] and AmqpError(*cached[0]), (), cached[1], is_duplicate=True)
         except StaleCommand as stale:
             return Result(errors.internal_error(str(stale)), is_duplicate=True)
-        except ValueError as error:
-            return Result(_malformed(error))
-        if cached is not None:
-            return _from_cached_result(cached)
-        self.state.sender_boot = 0 if request_id is None else request_id.boot
-        result = self._apply_change(change, command)
-        if request_id is not None:
-            self.state.result_cache.record(
-                request_id.boot, request_id.serial, _to_cached_result(result), request_id.low
-            )
+        self.state.sender_boot, self.state.budget_bytes = boot, proposal.budget_bytes
+        result = self._apply_change(proposal.command, proposal.budget_bytes)
+        if serial:
+            error = (result.error.code, result.error.text, result.error.scope) if result.error else None
+            cache.record(boot, serial, (error, result.value), proposal.low)
         if any(
             not isinstance(event, NodeChanged | NodeRemoved | MqttSessionsChanged) for event in result.events
         ):
             self.generation += 1
         return result
 
-    def _apply_change(self, change: Change, command: Command) -> Result:
+    def _apply_change(self, command: Command, budget_bytes: int | None) -> Result:
         if not self.state.site.is_writable and is_replicated_change(command):
             return Result(errors.precondition_failed(self.state.site.refusal()))
-        self.state.cascade.restart(command)
+        self.state.cascade.restart(budget_bytes)
         try:
-            value, events = change(self.state, command)
-            events += end_unbound_sessions(self.state, events, RemovalBudget(command))
+            value, events = CHANGES[type(command)](self.state, command)
+            events += end_unbound_sessions(self.state, events, RemovalBudget(budget_bytes))
             events += (ExchangeUnused(item.vhost, item.name) for item in self.state.cascade.postponed)
         except AmqpError as error:
             return Result(error)
         except ValueError as error:
-            return Result(_malformed(error))
+            return Result(errors.precondition_failed(f"malformed metadata command: {error}"))
         except Exception as error:
             # The error is part of the replicated state, so its text includes only the exception type, which
             # is the same on all replicas.
@@ -179,37 +158,3 @@ class Metadata:
             is_allowed = name == CONSOLE_USER or can_open_vhost(self.state.permissions, name, vhost)
         if not is_allowed:
             raise errors.not_allowed(f"access to vhost '{vhost}' refused for user '{name}'")
-
-
-class _RequestId(NamedTuple):
-    boot: int
-    serial: int
-    low: int
-
-
-def _parse_request_id(command: Command) -> _RequestId | None:
-    """Return the command's request ID, or None if it has none."""
-    request_id, low = command.get("id"), command.get("low", 0)
-    if request_id is None:
-        return None
-    match request_id, low:
-        case [int(boot), int(serial)], int():
-            return _RequestId(boot, serial, low)
-    raise ValueError(
-        "the ID of a metadata command must be [boot ID, serial number] and 'low' (its sender's oldest "
-        f"pending serial number) an integer, not {request_id!r} and {low!r}"
-    )
-
-
-def _malformed(error: ValueError) -> AmqpError:
-    return errors.precondition_failed(f"malformed metadata command: {error}")
-
-
-def _to_cached_result(result: Result) -> CachedResult:
-    error = result.error
-    return (None if error is None else [error.code, error.text, error.scope], result.value)
-
-
-def _from_cached_result(cached: CachedResult) -> Result:
-    fields, value = cached
-    return Result(None if fields is None else AmqpError(*fields), (), value, is_duplicate=True)  # type: ignore[arg-type]  # as _answer wrote them

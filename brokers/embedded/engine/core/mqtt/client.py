@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError, AuthorizationPending
 from brokers.embedded.engine.core.client import CompletionCallback, Delivery
 from brokers.embedded.engine.core.metadata import mqtt as state
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.metadata.handlers.names import authorize_publish, check_binding_source
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription, Will
 from brokers.embedded.engine.core.metadata.topology import ResourceKind

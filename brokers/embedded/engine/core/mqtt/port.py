@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
     from brokers.embedded.engine.core.client import CompletionCallback
-    from brokers.embedded.engine.core.metadata.changes.mqtt import SessionChange
     from brokers.embedded.engine.core.metadata.mqtt import Subscription
+    from brokers.embedded.engine.core.metadata.mqtt_changes import SessionChange
     from brokers.embedded.engine.core.metadata.state_machine import Metadata
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
     from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe

@@ -132,7 +132,7 @@ class Applier:
             self._ensure_system_exchanges(event.name)
         elif isinstance(event, events.ExchangeUnused) and self._replication.multi.is_leader(METADATA_GROUP):
             # After a restart, the event can be old, and the name can belong to a new exchange.
-            command = commands.finish_auto_delete(event.vhost, event.name)
+            command = commands.DeleteExchange(event.vhost, event.name, if_postponed=True)
             self._service.submit(command, lambda result: None, self._scheduler.now())
 
     def _ensure_system_exchanges(self, vhost: str) -> None:
@@ -145,7 +145,7 @@ class Applier:
         existing = state.vhosts[vhost].exchanges
         for exchange in (trace_exchange(vhost), event_exchange(state.default_vhost)):
             if exchange.vhost == vhost and exchange.name not in existing:
-                command = commands.declare_exchange(exchange)
+                command = commands.DeclareExchange(exchange)
                 self._service.submit(command, lambda result: None, self._scheduler.now())
 
     def _check_replaced(self, node: NodeInfo) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.methods import ExchangeDeclare, Method, QueueDeclare
 from brokers.embedded.engine.core.metadata import commands
-from brokers.embedded.engine.core.metadata.budget import with_budget
+from brokers.embedded.engine.core.metadata.budget import MAX_REMOVED_BYTES
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Destination, NodeInfo, ResourceKind
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -123,6 +123,9 @@ class LostNodes:
             if is_new:
                 _log.warning("%s is lost: deleting its transient queues", other.name)
             # Proposed directly, not submitted: the verdict must never be forwarded to a later leader.
-            command = with_budget(commands.node_lost(other.id, other.boot))
-            if proposal := replication.propose(METADATA_GROUP, commands.encode_command(command)):
+            verdict = commands.Proposal(
+                commands.NodeLost(other.id, other.boot), budget_bytes=MAX_REMOVED_BYTES
+            )
+            payload = commands.encode_proposal(verdict, self._metadata.state.format)
+            if proposal := replication.propose(METADATA_GROUP, payload):
                 self._proposed_index = proposal[0]

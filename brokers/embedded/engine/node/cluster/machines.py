@@ -286,7 +286,7 @@ class Machines(Api):
         # Remove the peer address of each replaced node, and free its name if it is needed.
         for old in replaced:
             old_name = f"replaced.{old.id}" if is_named_by_host else old.name
-            await self._commit(commands.add_node(old_name, {"amqp": old.addresses["amqp"]}, old.id))
+            await self._commit(commands.AddNode(old_name, {"amqp": old.addresses["amqp"]}, old.id))
         new_node = await self.register_node(applicant, zone, is_named_by_host=is_named_by_host)
         _log.warning("%s joins the cluster from %s", new_node.name, host)
         self._start_placement(new_node.id, departed)
@@ -320,7 +320,7 @@ class Machines(Api):
                 name_for_host(new_node.host, node_id, taken) if is_named_by_host else numbered_name(node_id)
             )
             try:
-                await self._commit(commands.add_node(name, new_node.addresses_with_zone(zone)))
+                await self._commit(commands.AddNode(name, new_node.addresses_with_zone(zone)))
             except ControlError:
                 if self._state.next_node == node_id:
                     raise
@@ -334,7 +334,7 @@ class Machines(Api):
             while await self._spread_replicas(new_node, departed):
                 pass  # Repeat until stable: a concurrent join may have been assigned the same replicas.
             for node in departed & self._state.nodes.keys():
-                await self._commit(commands.remove_node(node))
+                await self._commit(commands.RemoveNode(node))
         except ControlError as error:
             if not departed:
                 _log.error("could not place all replicas on the new machine: %s; add them manually", error)
@@ -381,7 +381,7 @@ class Machines(Api):
                 continue
             changed = True
             try:
-                await self._commit(commands.set_replicas(info.vhost, info.name, group, replicas))
+                await self._commit(commands.SetReplicas(info.vhost, info.name, group, replicas))
             except ControlError:
                 if self._state.by_group.get(group) is info:
                     raise  # Otherwise the queue was deleted or changed in the meantime.

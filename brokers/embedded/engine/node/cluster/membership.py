@@ -96,10 +96,8 @@ class Memberships:
                 continue
             except LookupError:
                 continue  # A leader has replaced the entry, or a snapshot covers it.
-            match commands.decode_command(entry.payload) if entry.kind == KIND_DATA else None:
-                case {"op": "set_replicas", "group": group, "replicas": list(nodes)} if (
-                    self._local.me.id not in nodes
-                ):
+            match commands.decode_proposal(entry.payload).command if entry.kind == KIND_DATA else None:
+                case commands.SetReplicas(group=group, replicas=nodes) if self._local.me.id not in nodes:
                     self._left_groups.add(group)
 
     def initial_membership(self, info: QueueInfo) -> Membership:
@@ -197,7 +195,7 @@ class Memberships:
         state = self._metadata.state
         for node in self._local.config.local_nodes:
             if node.id >= state.next_node and node.id in self._peers.connections:
-                self._submit(commands.add_node(node.name, node.addresses, node.id))
+                self._submit(commands.AddNode(node.name, node.addresses, node.id))
                 return
 
     def _common_format(self) -> int:
@@ -227,7 +225,7 @@ class Memberships:
                 "all nodes support format %d; the cluster now uses it, and older releases can no longer join",
                 newest,
             )
-            self._submit(commands.raise_format(newest))
+            self._submit(commands.RaiseFormat(newest))
 
     def _submit(self, command: commands.Command) -> None:
         self._has_pending_command = True

@@ -12,12 +12,14 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from brokers.embedded.engine.core.metadata.budget import UNFINISHED, with_budget
+from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import budget
 from brokers.embedded.engine.core.metadata.commands import (
     Command,
-    decode_command,
-    encode_command,
-    with_request_id,
+    Proposal,
+    decode_proposal,
+    encode_proposal,
+    get_vhost,
 )
 from brokers.embedded.engine.core.metadata.events import Event
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
@@ -39,6 +41,7 @@ class PendingCommand:
     on_applied: ResultCallback
     lane: str
     """The command's virtual host, or else its operation."""
+    performed_by: str
     serial: int = 0
     payload: bytes = b""
     events: tuple[Event, ...] = ()
@@ -66,7 +69,7 @@ class MetadataService:
         *,
         forward: Callable[[bytes], bool],
         on_event: Callable[[Event], None],
-        on_own_change: Callable[[Command, Result], None] = lambda command, result: None,
+        on_own_change: Callable[[Proposal, Result], None] = lambda proposal, result: None,
     ) -> None:
         self.metadata = metadata
         self._boot = boot
@@ -79,15 +82,20 @@ class MetadataService:
         self._in_flight: Counter[str] = Counter()
         self._waiting: dict[str, OrderedDict[PendingCommand, None]] = {}
         self._unfinished: FairQueue[PendingCommand] = FairQueue()
+        self._refused: list[tuple[PendingCommand, AmqpError]] = []
+        """The commands that cannot be proposed. ``tick`` reports them, because ``submit`` must return first."""
         self._now = 0.0
 
-    def submit(self, command: Command, on_applied: ResultCallback, now: float) -> PendingCommand:
+    def submit(
+        self, command: Command, on_applied: ResultCallback, now: float, performed_by: str = ""
+    ) -> PendingCommand:
         """Send a metadata command to the leader until it is applied or withdrawn.
 
-        ``on_applied`` is called when this node has applied it completely.
+        ``on_applied`` is called when this node has applied it completely, or with an error if the cluster
+        cannot accept it (see ``encode_proposal``).
         """
         self._now = now
-        pending = PendingCommand(with_budget(command), on_applied, str(command.get("vhost", command["op"])))
+        pending = PendingCommand(command, on_applied, get_vhost(command) or command.op, performed_by)
         self._enqueue(pending)
         return pending
 
@@ -100,9 +108,13 @@ class MetadataService:
             pending = self._waiting[lane].popitem(last=False)[0]
             pending.serial = self._serial = self._serial + 1
             lowest_pending = next(iter(self._pending), self._serial)
-            pending.payload = encode_command(
-                with_request_id(pending.command, self._boot, self._serial, lowest_pending)
-            )
+            request_id = self._boot, self._serial, lowest_pending
+            proposal = Proposal(pending.command, *request_id, pending.performed_by, budget.MAX_REMOVED_BYTES)
+            try:
+                pending.payload = encode_proposal(proposal, self.metadata.state.format)
+            except AmqpError as error:
+                self._refused.append((pending, error))
+                continue
             self._pending[self._serial] = pending
             self._in_flight[lane] += 1
             self._send(pending, self._now)
@@ -130,7 +142,7 @@ class MetadataService:
         self._remove(pending)
         self._start_waiting(pending.lane)
         pending.events += result.events
-        if result.value == UNFINISHED:
+        if result.value == budget.UNFINISHED:
             pending.has_begun = True
             self._unfinished.append(pending, pending.lane)
         else:
@@ -147,6 +159,10 @@ class MetadataService:
         A faster pace would leave the busy nodes behind, which then lose their topology lease.
         """
         self._now = now
+        refused, self._refused = self._refused, []
+        for pending, error in refused:
+            _log.warning("%.500s", error.text)
+            pending.on_applied(Result(error))
         if self._unfinished.count:
             self._enqueue(self._unfinished.pop())
         for lane in list(self._waiting):
@@ -161,20 +177,18 @@ class MetadataService:
 
     def apply(self, payload: bytes) -> int | None:
         """Apply a committed command from any node. Return the submitter's boot ID if it is another process."""
-        command = decode_command(payload)
-        result = self.metadata.apply(command)
+        proposal = decode_proposal(payload)
+        result = self.metadata.apply(proposal)
         if result.error is not None and result.error.__cause__ is not None:
-            _log.error("%s: %s", command.get("op"), result.error, exc_info=result.error.__cause__)
+            _log.error("%s: %s", proposal.command.op, result.error, exc_info=result.error.__cause__)
         for event in result.events:
             self._on_event(event)
-        match command.get("id"):
-            case [self._boot, int(serial)]:
-                if result.error is None and not result.is_duplicate:
-                    self._on_own_change(command, result)
-                if serial in self._pending:
-                    self._on_applied(self._pending[serial], result)
-                elif result.value == UNFINISHED and not result.is_duplicate:  # It was withdrawn too late.
-                    self.submit(command, _ignore, self._now)
-            case [int(boot), _]:
-                return boot
+        if proposal.boot != self._boot or not proposal.serial:
+            return proposal.boot if proposal.serial else None
+        if result.error is None and not result.is_duplicate:
+            self._on_own_change(proposal, result)
+        if proposal.serial in self._pending:
+            self._on_applied(self._pending[proposal.serial], result)
+        elif result.value == budget.UNFINISHED and not result.is_duplicate:  # It was withdrawn too late.
+            self.submit(proposal.command, _ignore, self._now, proposal.performed_by)
         return None

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import IMPORTED_DEFINITIONS, ConfigError
 from brokers.embedded.engine.control import protocol
 from brokers.embedded.engine.control.protocol import ControlError
@@ -21,7 +22,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission, User
 from brokers.embedded.engine.core.routing.patterns import check_pattern
 from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.node.local_node import LocalNode
@@ -78,9 +79,8 @@ class DefaultAccess:
     def bootstrap_command(self, cluster_id: str, nodes: Sequence[NodeInfo]) -> commands.Command:
         """Return the one command that creates the cluster and its user, so that no other user ever exists."""
         password_hash = hash_password(self.password, secrets.token_bytes(SALT_BYTES))
-        return commands.bootstrap(
-            cluster_id, self.user, password_hash, nodes, self.vhost, self.tags, self.permission
-        )
+        user = User(self.user, password_hash, tuple(self.tags))
+        return commands.Bootstrap(cluster_id, NEWEST_FORMAT, user, tuple(nodes), self.vhost, self.permission)
 
 
 def _read_pattern(variable: str) -> str:

@@ -25,7 +25,7 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.metadata.commands import Command, performed_by
+from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.site_pair import TransitionRefused
 from brokers.embedded.engine.core.metadata.state import MetadataState
@@ -302,8 +302,10 @@ class Committer:
 
     async def commit(self, command: Command) -> dict[str, Any]:
         """Commit ``command`` and return its result value. Raise ControlError if it is rejected."""
-        command = performed_by(command, calling_user.get())
-        result: Result = await self.await_result(lambda done: self._topology.submit(command, done))
+        with protocol.as_bad_params():
+            command.validate()
+        user = calling_user.get()
+        result: Result = await self.await_result(lambda done: self._topology.submit(command, done, user))
         if result.error is not None:
             raise to_control_error(result.error)
         return result.value if isinstance(result.value, dict) else {}

@@ -89,7 +89,7 @@ class Startup:
         while self._local.me.id not in state.nodes:
             await asyncio.sleep(TICK_S)
             state = self._metadata.state
-        await self._commit(commands.node_started(self._local.me.id, self._local.boot))
+        await self._commit(commands.NodeStarted(self._local.me.id, self._local.boot))
         # Only now is the local metadata guaranteed to be current.
         self._lease.activate()
         nodes = self._metadata.state.nodes
@@ -100,7 +100,7 @@ class Startup:
             machine_zone if self._local.zone is None else self._local.zone
         )
         if self._local.me.id in nodes and nodes[self._local.me.id].addresses != addresses:
-            await self._commit(commands.add_node(self._local.me.name, addresses, self._local.me.id))
+            await self._commit(commands.AddNode(self._local.me.name, addresses, self._local.me.id))
         lost = set(self._local.config.lost.values())
         if lost & nodes.keys():
             _log.warning("not serving clients until 'mqconsole cluster recover' has finished")

@@ -272,7 +272,7 @@ class NodeBroker:
         def create(error: AmqpError | None) -> None:
             # With a lease the topology is current. Creating the virtual host again would erase its tags.
             if error is None and CONSOLE_VHOST not in self._metadata.state.vhosts:
-                self.topology.submit(commands.set_vhost(CONSOLE_VHOST, "", ()), created)
+                self.topology.submit(commands.SetVhost(CONSOLE_VHOST, "", ()), created)
             else:
                 created(Result(error))
 

@@ -18,7 +18,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.embedded.engine.core.metadata.commands import Command
+from brokers.embedded.engine.core.metadata.commands import Proposal, get_vhost
 from brokers.embedded.engine.core.metadata.state_machine import Metadata, Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, EVENT_EXCHANGE, Exchange, QueueInfo
 from brokers.embedded.engine.core.pacing import TimeSlice
@@ -87,11 +87,11 @@ class EventExchange:
     # -- the cluster ----------------------------------------------------------------------------------
 
     @observer
-    def command_applied(self, command: Command, result: Result) -> None:
+    def command_applied(self, proposal: Proposal, result: Result) -> None:
         """Report a successful metadata command that this node proposed."""
-        if self.is_bound and command.get("vhost") != CONSOLE_VHOST:
+        if self.is_bound and get_vhost(proposal.command) != CONSOLE_VHOST:
             names = {node.id: node.name for node in self._metadata.state.nodes.values()}
-            self._enqueue(change_events(command, result, names))
+            self._enqueue(change_events(proposal, result, names))
 
     @observer
     def report_alarms(self, active: frozenset[str]) -> None:

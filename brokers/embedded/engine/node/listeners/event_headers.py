@@ -6,14 +6,15 @@ The plugin formats addresses, arguments and client properties as Erlang terms, a
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict
 from ipaddress import ip_address
 from itertools import islice
 
 from brokers.embedded.engine.control.rows import protocol_term
 from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.links.uri import mask_value
-from brokers.embedded.engine.core.messages.table_values import Arguments, arguments_from_json, type_name
-from brokers.embedded.engine.core.metadata import events
+from brokers.embedded.engine.core.messages.table_values import Arguments, type_name
+from brokers.embedded.engine.core.metadata import commands, events
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, Definition, Exchange, QueueInfo
@@ -89,9 +90,11 @@ def socket_headers(connection: Connection) -> Headers:
     }
 
 
-def change_events(command: Command, result: Result, node_names: Mapping[int, str]) -> Iterator[BrokerEvent]:
+def change_events(
+    proposal: commands.Proposal, result: Result, node_names: Mapping[int, str]
+) -> Iterator[BrokerEvent]:
     """Describe a successful metadata command. Only the listed fields are copied, never a password hash."""
-    actor = command.get("performed_by", INTERNAL_USER)
+    command, actor = proposal.command, proposal.performed_by or INTERNAL_USER
     for event in result.events:
         for key, headers in _topology_events(event, command, node_names):
             yield key, {**headers, ACTOR: actor}
@@ -126,7 +129,8 @@ def _topology_events(
             yield "queue.deleted", _queue_headers(info)
         case events.VHostCreated(name):
             yield from _definition_events("created", event.added)
-            details = {"description": command.get("description", ""), "tags": command.get("tags", [])}
+            vhost = command if isinstance(command, commands.SetVhost) else commands.SetVhost(name)
+            details = {"description": vhost.description, "tags": list(vhost.tags)}
             yield "vhost.created", {"name": name, "tracing": False, **details}
         case events.VHostDeleted(name):
             for user in event.users:
@@ -168,38 +172,45 @@ def _definition_events(action: str, definitions: Iterable[Definition]) -> Iterat
 
 
 def _access_events(command: Command, result: Result) -> Iterator[BrokerEvent]:
-    def fields(*names: str) -> Headers:
-        return {name: command[name] for name in names if command.get(name) is not None}
-
-    user: Headers = {"name": command.get("user")}
-    match command["op"]:
-        case "set_user":
+    match command:
+        case commands.SetUser(user, password_hash, tags):
             if result.value == {"created": True}:
-                yield "user.created", user
-            elif (password_hash := command.get("password_hash")) is not None:
-                yield "user.password.changed" if password_hash else "user.password.cleared", user
-            if command.get("tags") is not None:
-                yield "user.tags.set", user | fields("tags")
-        case "delete_user":
-            yield "user.deleted", user
-        case "set_permissions":
-            yield "permission.created", fields("user", "vhost", "configure", "write", "read")
-        case "clear_permissions":
-            yield "permission.deleted", fields("user", "vhost")
-        case "set_topic_permissions":
-            yield "topic.permission.created", fields("user", "vhost", "exchange", "write", "read")
-        case "clear_topic_permissions":
-            yield "topic.permission.deleted", fields("user", "vhost", "exchange")
-        case "set_policy":
-            definition = arguments_from_json(command["definition"])
-            policy = {"apply-to": command["apply_to"], "definition": definition}
-            yield "policy.set", fields("name", "vhost", "pattern", "priority") | policy
-        case "set_parameter":
-            value = mask_value(command["value"])
+                yield "user.created", {"name": user}
+            elif password_hash is not None:
+                yield "user.password.changed" if password_hash else "user.password.cleared", {"name": user}
+            if tags is not None:
+                yield "user.tags.set", {"name": user, "tags": list(tags)}
+        case commands.DeleteUser(user):
+            yield "user.deleted", {"name": user}
+        case commands.SetPermissions(user, vhost, permission):
+            yield "permission.created", {"user": user, "vhost": vhost, **asdict(permission)}
+        case commands.ClearPermissions(user, vhost):
+            yield "permission.deleted", {"user": user, "vhost": vhost}
+        case commands.SetTopicPermissions(user, vhost, name, topics):
+            yield (
+                "topic.permission.created",
+                {"user": user, "vhost": vhost, "exchange": name, **asdict(topics)},
+            )
+        case commands.ClearTopicPermissions(user, vhost, exchange):
+            scope = {} if exchange is None else {"exchange": exchange}
+            yield "topic.permission.deleted", {"user": user, "vhost": vhost, **scope}
+        case commands.SetPolicy(vhost, policy):
+            headers = {
+                "name": policy.name,
+                "vhost": vhost,
+                "pattern": policy.pattern,
+                "priority": policy.priority,
+            }
+            yield "policy.set", {**headers, "apply-to": policy.apply_to, "definition": policy.definition}
+        case commands.SetParameter(parameter):
+            value = mask_value(parameter.value)
             terms = format_table(value) if isinstance(value, dict) else _term(value)[:MAX_TERM_LENGTH]
-            yield "parameter.set", fields("name", "vhost", "component") | {"value": terms}
-        case "delete_parameter":
-            yield "parameter.cleared", fields("name", "vhost", "component")
-        case "delete_policy":
-            key = "operator.policy.cleared" if command["operator"] else "policy.cleared"
-            yield key, fields("name", "vhost")
+            scope = {"name": parameter.name, "vhost": parameter.vhost, "component": parameter.component}
+            yield "parameter.set", {**scope, "value": terms}
+        case commands.DeleteParameter(vhost, component, name):
+            yield "parameter.cleared", {"name": name, "vhost": vhost, "component": component}
+        case commands.DeletePolicy(vhost, name, is_operator):
+            yield (
+                "operator.policy.cleared" if is_operator else "policy.cleared",
+                {"name": name, "vhost": vhost},
+            )

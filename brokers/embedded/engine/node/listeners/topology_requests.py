@@ -138,9 +138,12 @@ class TopologyRequests:
         self._decide(request, replace(self._new_context(vhost, principal), is_forced=is_forced), method)
         return request
 
-    def submit(self, command: commands.Command, done: Callable[[Result | AmqpError], None]) -> Request:
+    def submit(
+        self, command: commands.Command, done: Callable[[Result | AmqpError], None], user: str = ""
+    ) -> Request:
         """Commit a metadata command on behalf of an operator."""
         request = self._requests.start(done)
+        request.user = user
         self.with_lease(request, self._cluster, lambda: self._commit(request, command, request.finish))
         return request
 
@@ -159,7 +162,7 @@ class TopologyRequests:
 
         def delete() -> None:
             if info.group in self._metadata.state.by_group:
-                command = commands.delete_queue(info.vhost, info.name, info.group, reason)
+                command = commands.DeleteQueue(info.vhost, info.name, info.group, reason)
                 self._submit(command, lambda result: None)
 
         if reason is Reason.DELETED:
@@ -172,7 +175,7 @@ class TopologyRequests:
         if self._owners.pop(connection_id, None) is not None:
             request = self.cleanups.begin(connection)
             # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
-            self._submit(commands.delete_queues_of_connection(connection_id), request.finish)
+            self._submit(commands.DeleteQueuesOfConnection(connection_id), request.finish)
 
     def close_owner(self, queue: QueueInfo) -> None:
         """Close the connection that owns an exclusive queue which the cluster deleted while this node was away."""
@@ -249,7 +252,7 @@ class TopologyRequests:
             if not has_awaited_log and isinstance(method, m.QueueDelete) and _is_reply(decision):
                 # Another node may already have confirmed messages for a queue whose declaration is still on its
                 # way here. A command that matches no queue brings this node up to date.
-                barrier = commands.delete_queue(context.vhost, method.queue, METADATA_GROUP)
+                barrier = commands.DeleteQueue(context.vhost, method.queue, METADATA_GROUP)
                 self._commit(request, barrier, lambda result: catch_up())
             elif (
                 not has_awaited_log
@@ -314,19 +317,21 @@ class TopologyRequests:
         except AmqpError as error:
             request.finish(error)
             return
-        pending = self._submit(commands.performed_by(command, request.user), request.step(applied))
+        pending = self._submit(command, request.step(applied), request.user)
         request.wait_for(
             self._cluster, lambda: self._running_time() if self._service.withdraw(pending) else None
         )
 
-    def _submit(self, command: commands.Command, done: Callable[[Result], None]) -> PendingCommand:
+    def _submit(
+        self, command: commands.Command, done: Callable[[Result], None], user: str = ""
+    ) -> PendingCommand:
         """Submit a metadata command, and call ``done`` once no node can act on the previous metadata."""
 
         def applied(result: Result) -> None:
             self._counters.on_events(result.events)
             self._lease.await_barrier(lambda: done(result), is_own_command=True)
 
-        return self._service.submit(command, applied, self._loop.time())
+        return self._service.submit(command, applied, self._loop.time(), user)
 
     def _query_leader(self, request: Request, query: QueueRequest, retry: Callable[[], None]) -> None:
         info = query.info

@@ -7,7 +7,7 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.metadata.changes import mqtt as changes
+from brokers.embedded.engine.core.metadata import mqtt_changes as changes
 from brokers.embedded.engine.core.pacing import STEP_S, FairQueue
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.mqtt.wills import DueWill, Wills

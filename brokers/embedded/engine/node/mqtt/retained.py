@@ -14,8 +14,8 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.client import CompletionCallback
-from brokers.embedded.engine.core.metadata.changes.mqtt import SaveRetainedFilters
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
+from brokers.embedded.engine.core.metadata.mqtt_changes import SaveRetainedFilters
 from brokers.embedded.engine.core.mqtt.packets import MqttError, Reason
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
 from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Final, cast
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.methods import QueueDeclare
 from brokers.embedded.engine.core.client import CompletionCallback
-from brokers.embedded.engine.core.metadata.changes.mqtt import (
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.events import MqttSessionsChanged
+from brokers.embedded.engine.core.metadata.mqtt import Subscription
+from brokers.embedded.engine.core.metadata.mqtt_changes import (
     Connect,
     SaveExchanges,
     SaveRetainedFilters,
     SessionChange,
     Subscribe,
-    build_command,
 )
-from brokers.embedded.engine.core.metadata.events import MqttSessionsChanged
-from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.mqtt.pending import PendingSubscribe
 from brokers.embedded.engine.core.mqtt.port import MqttSettings
@@ -178,7 +178,7 @@ class MqttSessions:
             self._scheduler.loop.call_soon(self._commit)
 
         if batch:
-            command = build_command([change for change, _ in batch], self.now())
+            command = commands.ChangeMqttSessions([change for change, _ in batch], self.now())
             self._broker.topology.submit_until_applied(command, on_applied)
             self._scheduler.wake()
 

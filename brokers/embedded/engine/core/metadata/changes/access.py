@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.messages.table_values import (
-    arguments_from_json,
     fields_to_json,
     is_same_json,
 )
-from brokers.embedded.engine.core.metadata.changes.fields import (
-    get_bool,
-    get_int,
-    get_mapping,
-    get_optional_str,
-    get_str,
-    get_strs,
-)
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.changes.parameters import disown_parameters
-from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import (
+    Applied,
     DefinitionsChanged,
     Event,
     ParametersChanged,
@@ -30,23 +24,19 @@ from brokers.embedded.engine.core.metadata.events import (
     VHostDeleted,
 )
 from brokers.embedded.engine.core.metadata.parameters import NO_OWNER
-from brokers.embedded.engine.core.metadata.policies import Policy, check_total_work
+from brokers.embedded.engine.core.metadata.policies import check_total_work
 from brokers.embedded.engine.core.metadata.state import MetadataState
-from brokers.embedded.engine.core.metadata.topology import Permission, TopicPermission, User
+from brokers.embedded.engine.core.metadata.topology import User
 from brokers.embedded.engine.core.metadata.topology_size import check_growth
 from brokers.embedded.engine.core.metadata.vhost import VHost
 
 
-def set_vhost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_vhost(state: MetadataState, command: commands.SetVhost) -> Applied:
     """Create a vhost with its predeclared exchanges, or change its description, tags and default queue type."""
-    name, description, tags = (
-        get_str(command, "vhost"),
-        get_str(command, "description"),
-        get_strs(command, "tags"),
-    )
+    name, description, tags = command.vhost, command.description, tuple(command.tags)
     if not 0 < len(name.encode("utf-8", "surrogateescape")) <= 255:
         raise errors.precondition_failed("the name of a vhost must have 1 to 255 octets")
-    queue_type = get_optional_str(command, "default_queue_type")
+    queue_type = command.default_queue_type
     vhost = state.vhosts.get(name)
     if vhost is None:
         events = create_vhost(state, name, description, tags)
@@ -68,25 +58,25 @@ def create_vhost(
     return [VHostCreated(name, tuple(vhost.exchanges.values()))]
 
 
-def set_tracing(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    vhost, enabled = state.vhost(get_str(command, "vhost")), get_bool(command, "on")
+def set_tracing(state: MetadataState, command: commands.SetTracing) -> Applied:
+    vhost, enabled = state.vhost(command.vhost), command.is_enabled
     if vhost.tracing == enabled:
         return None, []
     vhost.tracing = enabled
     return None, [TracingChanged(vhost.name)]
 
 
-def set_deletion_protection(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    vhost, enabled = state.vhost(get_str(command, "vhost")), get_bool(command, "on")
+def set_deletion_protection(state: MetadataState, command: commands.SetDeletionProtection) -> Applied:
+    vhost, enabled = state.vhost(command.vhost), command.is_enabled
     if vhost.is_protected == enabled:
         return None, []
     vhost.is_protected = enabled
     return None, [DefinitionsChanged()]
 
 
-def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def delete_vhost(state: MetadataState, command: commands.DeleteVhost) -> Applied:
     """Delete a vhost with everything in it, and all permissions there. Rejected (406) if it is protected."""
-    name = get_str(command, "vhost")
+    name = command.vhost
     vhost = state.vhost(name)
     if vhost.is_protected:
         raise errors.precondition_failed(
@@ -101,12 +91,9 @@ def delete_vhost(state: MetadataState, command: Command) -> tuple[object, list[E
     return None, [*events, VHostDeleted(name, (*vhost.bindings, *vhost.exchanges.values()), users)]
 
 
-def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_user(state: MetadataState, command: commands.SetUser) -> Applied:
     """Create a user, or update the given fields of an existing user."""
-    name = get_str(command, "user")
-    password_hash = get_optional_str(command, "password_hash")
-    tags = None if command.get("tags") is None else get_strs(command, "tags")
-    limits = {} if command.get("limits") is None else get_mapping(command, "limits")
+    name, password_hash, tags = command.user, command.password_hash, command.tags
     if not name:
         raise errors.precondition_failed("the name of a user must not be empty")
     if name == NO_OWNER:
@@ -115,9 +102,9 @@ def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event
     after = User(
         name,
         before.password_hash if password_hash is None else password_hash,
-        before.tags if tags is None else tags,
+        before.tags if tags is None else tuple(tags),
     )
-    events = _merge_user_limits(state, name, limits)
+    events = _merge_user_limits(state, name, command.limits or {})
     if state.users.get(name) == after:
         return {"created": False}, events
     created = name not in state.users
@@ -125,17 +112,15 @@ def set_user(state: MetadataState, command: Command) -> tuple[object, list[Event
     return {"created": created}, [UserChanged(name)]
 
 
-def set_user_limits(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_user_limits(state: MetadataState, command: commands.SetUserLimits) -> Applied:
     """Change the named limits of a user; 404 for an unknown user. Open connections and channels stay."""
-    user, limits = get_str(command, "user"), get_mapping(command, "limits")
-    _require_user(state, user)
-    return None, _merge_user_limits(state, user, limits)
+    _require_user(state, command.user)
+    return None, _merge_user_limits(state, command.user, command.limits)
 
 
-def _merge_user_limits(state: MetadataState, user: str, changes: dict[str, object]) -> list[Event]:
+def _merge_user_limits(state: MetadataState, user: str, changes: Mapping[str, int]) -> list[Event]:
     before = state.user_limits.get(user, {})
-    merged = {**before, **changes}
-    after = {name: int(value) for name, value in merged.items() if isinstance(value, int) and value >= 0}
+    after = {name: value for name, value in {**before, **changes}.items() if value >= 0}
     if after == before:
         return []
     if after:
@@ -145,8 +130,8 @@ def _merge_user_limits(state: MetadataState, user: str, changes: dict[str, objec
     return [DefinitionsChanged()]
 
 
-def delete_user(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    name = get_str(command, "user")
+def delete_user(state: MetadataState, command: commands.DeleteUser) -> Applied:
+    name = command.user
     _require_user(state, name)
     events = disown_parameters(state, name)
     state.permissions.pop(name, None)
@@ -156,12 +141,9 @@ def delete_user(state: MetadataState, command: Command) -> tuple[object, list[Ev
     return None, [UserDeleted(name), *events]
 
 
-def set_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_permissions(state: MetadataState, command: commands.SetPermissions) -> Applied:
     """Set a user's permissions in a virtual host. Rejected for an unknown user (404) or vhost (530)."""
-    user, vhost = get_str(command, "user"), get_str(command, "vhost")
-    permission = Permission(
-        get_str(command, "configure"), get_str(command, "write"), get_str(command, "read")
-    )
+    user, vhost, permission = command.user, command.vhost, command.permission
     _require_user(state, user)
     state.vhost(vhost)
     if state.permissions.get(user, {}).get(vhost) == permission:
@@ -170,10 +152,9 @@ def set_permissions(state: MetadataState, command: Command) -> tuple[object, lis
     return None, [UserChanged(user)]
 
 
-def clear_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    user, vhost = get_str(command, "user"), get_str(command, "vhost")
-    _require_user(state, user)
-    return None, _clear_permission(state, user, vhost)
+def clear_permissions(state: MetadataState, command: commands.ClearPermissions) -> Applied:
+    _require_user(state, command.user)
+    return None, _clear_permission(state, command.user, command.vhost)
 
 
 def _clear_permission(state: MetadataState, user: str, vhost: str) -> list[Event]:
@@ -185,10 +166,9 @@ def _clear_permission(state: MetadataState, user: str, vhost: str) -> list[Event
     return [UserChanged(user)]
 
 
-def set_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_topic_permissions(state: MetadataState, command: commands.SetTopicPermissions) -> Applied:
     """Set a user's topic permissions on an exchange. Rejected for an unknown user (404) or vhost (530)."""
-    user, vhost, exchange = get_str(command, "user"), get_str(command, "vhost"), get_str(command, "exchange")
-    permission = TopicPermission(get_str(command, "write"), get_str(command, "read"))
+    user, vhost, exchange, permission = command.user, command.vhost, command.exchange, command.permission
     _require_user(state, user)
     state.vhost(vhost)
     granted = state.topic_permissions.setdefault(user, {}).setdefault(vhost, {})
@@ -198,11 +178,10 @@ def set_topic_permissions(state: MetadataState, command: Command) -> tuple[objec
     return None, [UserChanged(user)]
 
 
-def clear_topic_permissions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def clear_topic_permissions(state: MetadataState, command: commands.ClearTopicPermissions) -> Applied:
     """Clear a user's topic permissions on one exchange, or on all exchanges of a virtual host."""
-    user, vhost = get_str(command, "user"), get_str(command, "vhost")
-    _require_user(state, user)
-    return None, _clear_topic_permissions(state, user, vhost, get_optional_str(command, "exchange"))
+    _require_user(state, command.user)
+    return None, _clear_topic_permissions(state, command.user, command.vhost, command.exchange)
 
 
 def _clear_topic_permissions(
@@ -225,18 +204,11 @@ def _require_user(state: MetadataState, user: str) -> None:
         raise errors.not_found(f"no user '{user}'")
 
 
-def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_policy(state: MetadataState, command: commands.SetPolicy) -> Applied:
     """Create or replace a policy. Rejected if the virtual host is missing (530) or has too many (406)."""
-    vhost = state.vhost(get_str(command, "vhost"))
-    policy = Policy(
-        get_str(command, "name"),
-        get_str(command, "pattern"),
-        get_str(command, "apply_to"),
-        get_int(command, "priority"),
-        arguments_from_json(command.get("definition")),
-    )
+    vhost, policy = state.vhost(command.vhost), command.policy
     regular, operator = dict(vhost.policies), dict(vhost.operator_policies)
-    policies = operator if get_bool(command, "operator") else regular
+    policies = operator if command.is_operator else regular
     before = policies.get(policy.name)
     if before is not None and is_same_json(fields_to_json(before), fields_to_json(policy)):
         return None, []
@@ -247,22 +219,20 @@ def set_policy(state: MetadataState, command: Command) -> tuple[object, list[Eve
     return None, [PoliciesChanged(vhost.name)]
 
 
-def delete_policy(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def delete_policy(state: MetadataState, command: commands.DeletePolicy) -> Applied:
     """Delete a policy. Rejected (404) if it does not exist."""
-    vhost, name = state.vhost(get_str(command, "vhost")), get_str(command, "name")
-    policies = vhost.operator_policies if get_bool(command, "operator") else vhost.policies
+    vhost, name = state.vhost(command.vhost), command.name
+    policies = vhost.operator_policies if command.is_operator else vhost.policies
     if policies.pop(name, None) is None:
         raise errors.not_found(f"no policy '{name}' in vhost '{vhost.name}'")
     vhost.set_policies(vhost.policies, vhost.operator_policies)
     return None, [PoliciesChanged(vhost.name)]
 
 
-def set_vhost_limits(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_vhost_limits(state: MetadataState, command: commands.SetVhostLimits) -> Applied:
     """Replace all limits of a virtual host. Existing resources above a new limit are not removed."""
-    vhost = state.vhost(get_str(command, "vhost"))
-    limits = get_mapping(command, "limits")
-    new_limits = {name: int(value) for name, value in limits.items() if isinstance(value, int)}
-    if vhost.limits == new_limits:
+    vhost = state.vhost(command.vhost)
+    if vhost.limits == command.limits:
         return None, []
-    vhost.limits = new_limits
+    vhost.limits = dict(command.limits)
     return None, [DefinitionsChanged()]

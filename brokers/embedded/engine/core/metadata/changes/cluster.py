@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import get_args
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.messages.table_values import to_compact_json
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.budget import UNFINISHED
 from brokers.embedded.engine.core.metadata.changes.access import create_vhost
-from brokers.embedded.engine.core.metadata.changes.fields import (
-    get_bool,
-    get_int,
-    get_ints,
-    get_optional_int,
-    get_str,
-    get_str_mapping,
-    get_strs,
-)
 from brokers.embedded.engine.core.metadata.changes.topology import remove_queues
-from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import (
+    Applied,
     DefinitionsChanged,
     Event,
     NodeChanged,
@@ -29,61 +20,45 @@ from brokers.embedded.engine.core.metadata.events import (
     UserChanged,
 )
 from brokers.embedded.engine.core.metadata.state import MetadataState
-from brokers.embedded.engine.core.metadata.topology import Drain, NodeInfo, Permission, User
+from brokers.embedded.engine.core.metadata.topology import NodeInfo
 
 MAX_NODE_ID = 65535
-DRAIN_STATES: tuple[Drain, ...] = get_args(Drain)
 
 
-def bootstrap(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def bootstrap(state: MetadataState, command: commands.Bootstrap) -> Applied:
     """Initialize the cluster. Idempotent for the same cluster ID; a different ID is rejected (406)."""
-    cluster, user = get_str(command, "cluster"), get_str(command, "user")
-    password_hash = get_str(command, "password_hash")
-    nodes = command.get("nodes")
-    if not cluster or not isinstance(nodes, list):
-        raise ValueError("bootstrap requires a cluster ID and a list of nodes")
-    vhost, tags, format_ = get_str(command, "vhost"), get_strs(command, "tags"), get_int(command, "format")
-    permission = Permission(*(get_str(command, key) for key in ("configure", "write", "read")))
+    cluster, user, vhost = command.cluster, command.user, command.vhost
     if state.cluster:
         if state.cluster != cluster:
             raise errors.precondition_failed(
                 f"cannot bootstrap cluster '{cluster}': this cluster is already '{state.cluster}'"
             )
         return {"created": False}, []
-    infos = [_parse_initial_node(node) for node in nodes]
-    if len({info.id for info in infos}) != len(infos):
-        raise ValueError(f"duplicate node IDs: {sorted(info.id for info in infos)}")
+    ids = sorted(node.id for node in command.nodes)
+    if not cluster or len({id_ for id_ in ids if 1 <= id_ <= MAX_NODE_ID}) != len(ids):
+        raise ValueError(f"bootstrap requires a cluster ID and distinct node IDs in 1..{MAX_NODE_ID}: {ids}")
 
-    state.cluster, state.default_vhost, state.format = cluster, vhost, format_
+    state.cluster, state.default_vhost, state.format = cluster, vhost, command.format
     events = create_vhost(state, vhost)
-    if user:
-        state.users[user] = User(user, password_hash, tags)
-        state.permissions[user] = {vhost: permission}
-        events += [UserChanged(user)]
-    for info in infos:
-        events += _store_node(state, info)
+    if user.name:
+        state.users[user.name] = user
+        state.permissions[user.name] = {vhost: command.permission}
+        events += [UserChanged(user.name)]
+    for node in command.nodes:
+        events += _store_node(state, node)
     return {"created": True}, events
 
 
-def raise_format(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def raise_format(state: MetadataState, command: commands.RaiseFormat) -> Applied:
     """Raise the cluster's data and protocol version. Nodes that do not support it can no longer rejoin."""
-    state.format = max(state.format, get_int(command, "format"))
+    state.format = max(state.format, command.format)
     return None, []
 
 
-def _parse_initial_node(node: object) -> NodeInfo:
-    match node:
-        case [int(node_id), str(name), dict(addresses)] if 1 <= node_id <= MAX_NODE_ID:
-            return NodeInfo(node_id, name, {str(key): str(value) for key, value in addresses.items()})
-    raise ValueError(f"node {node!r} must be [id in 1..{MAX_NODE_ID}, name, addresses]")
-
-
-def add_node(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def add_node(state: MetadataState, command: commands.AddNode) -> Applied:
     """Add a node with a new ID, or update the name and addresses of an existing node."""
-    name, addresses = get_str(command, "name"), get_str_mapping(command, "addresses")
-    node_id = get_optional_int(command, "node")
-    if node_id is None:
-        node_id = state.next_node
+    name, addresses = command.name, command.addresses
+    node_id = state.next_node if command.node is None else command.node
     existing = state.nodes.get(node_id)
     if existing is None and node_id < state.next_node:
         raise errors.precondition_failed(
@@ -110,9 +85,9 @@ def _store_node(state: MetadataState, node: NodeInfo) -> list[Event]:
     return [NodeChanged(node)]
 
 
-def remove_node(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def remove_node(state: MetadataState, command: commands.RemoveNode) -> Applied:
     """Remove a node permanently. Rejected (406) while the node hosts queue replicas."""
-    node = _get_node(state, command)
+    node = _get_node(state, command.node)
     hosted = [queue for queue in state.queues() if node.id in queue.replicas]
     if hosted:
         raise errors.precondition_failed(
@@ -123,18 +98,18 @@ def remove_node(state: MetadataState, command: Command) -> tuple[object, list[Ev
     return None, [*events, NodeRemoved(node)]
 
 
-def give_up_nodes(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def give_up_nodes(state: MetadataState, command: commands.GiveUpNodes) -> Applied:
     """Remove nodes permanently, even if they host replicas. Idempotent.
 
     A command without nodes comes from a forced recovery that retains all nodes. It removes no node, but still
     changes the cluster ID.
     """
-    fallback_node, cluster = _get_node(state, command), get_str(command, "cluster")
-    requested = set(get_ints(command, "nodes"))
+    fallback_node, cluster = _get_node(state, command.fallback_node), command.cluster
+    requested = set(command.nodes)
     lost = sorted(state.nodes.keys() & requested - {fallback_node.id})
     if requested and not lost:
         return None, []
-    state.cluster, state.next_group = cluster, max(state.next_group, get_int(command, "next_group"))
+    state.cluster, state.next_group = cluster, max(state.next_group, command.next_group)
     if state.site.is_writable:  # Any queue may have lost messages, which only the standby still has.
         state.site = replace(state.site, history_mark=0)
     events: list[Event] = []
@@ -149,12 +124,12 @@ def give_up_nodes(state: MetadataState, command: Command) -> tuple[object, list[
     return None, events
 
 
-def node_started(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def node_started(state: MetadataState, command: commands.NodeStarted) -> Applied:
     """Record a node's new boot ID, and drop its previous transient queues and cached command results."""
-    node, boot = _get_node(state, command), get_int(command, "boot")
+    node, boot = _get_node(state, command.node), command.boot
     if node.boot == boot:
         return None, []
-    is_finished, events = remove_queues(state, state.transient_queues_on(node.id), Reason.NODE_GONE, command)
+    is_finished, events = remove_queues(state, state.transient_queues_on(node.id), Reason.NODE_GONE)
     if not is_finished:
         return UNFINISHED, events
     events += _clean_up_process(state, node)
@@ -162,56 +137,54 @@ def node_started(state: MetadataState, command: Command) -> tuple[object, list[E
     return None, [*events, NodeChanged(state.nodes[node.id])]
 
 
-def node_lost(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def node_lost(state: MetadataState, command: commands.NodeLost) -> Applied:
     """Delete the transient queues of an unreachable node, but retain its cached command results in case it returns.
 
     Ignored if the node has restarted since.
     """
-    node = _get_node(state, command)
-    if node.boot != get_int(command, "boot"):
+    node = _get_node(state, command.node)
+    if node.boot != command.boot:
         return None, []
     queues = state.transient_queues_on(node.id)
-    is_finished, events = remove_queues(state, queues, Reason.NODE_GONE, command, may_return=True)
+    is_finished, events = remove_queues(state, queues, Reason.NODE_GONE, may_return=True)
     return None if is_finished else UNFINISHED, events
 
 
-def node_gone(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def node_gone(state: MetadataState, command: commands.NodeGone) -> Applied:
     """Delete the transient queues and cached command results of a node that has exited.
 
     Ignored if the node has restarted since.
     """
-    node = _get_node(state, command)
-    if node.boot != get_int(command, "boot"):
+    node = _get_node(state, command.node)
+    if node.boot != command.boot:
         return None, []
     return None, _clean_up_process(state, node)
 
 
-def set_drain(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_drain(state: MetadataState, command: commands.SetDrain) -> Applied:
     """Start or end draining a node for maintenance."""
-    node, drain = _get_node(state, command), get_str(command, "drain")
-    if drain not in DRAIN_STATES:
-        raise ValueError(f"'drain' must be one of {DRAIN_STATES}, not {drain!r}")
-    changed = replace(node, drain=drain)
+    node = _get_node(state, command.node)
+    changed = replace(node, drain=command.drain)
     if changed == node:
         return None, []
     state.nodes[node.id] = changed
     return None, [NodeChanged(changed)]
 
 
-def update_archive(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    key = get_str(command, "key")
-    if is_updated := state.archive.get(key) == command.get("previous"):
-        state.archive[key] = command.get("value")
+def update_archive(state: MetadataState, command: commands.UpdateArchive) -> Applied:
+    key = command.key
+    if is_updated := state.archive.get(key) == command.previous:
+        state.archive[key] = command.value
     return {"is_updated": is_updated}, []
 
 
-def set_automatic_balance(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    state.automatic_balance = get_bool(command, "on")
+def set_automatic_balance(state: MetadataState, command: commands.SetAutomaticBalance) -> Applied:
+    state.automatic_balance = command.is_enabled
     return None, []
 
 
-def set_global_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    name, value = get_str(command, "name"), command.get("value")
+def set_global_parameter(state: MetadataState, command: commands.SetGlobalParameter) -> Applied:
+    name, value = command.name, command.value
     is_new = name not in state.global_parameters
     # Compare the encodings, because 1, 1.0 and true are equal in Python.
     if not is_new and to_compact_json(state.global_parameters[name]) == to_compact_json(value):
@@ -220,9 +193,9 @@ def set_global_parameter(state: MetadataState, command: Command) -> tuple[object
     return {"created": is_new}, [DefinitionsChanged()]
 
 
-def delete_global_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def delete_global_parameter(state: MetadataState, command: commands.DeleteGlobalParameter) -> Applied:
     """Delete a global parameter. Rejected (404) if it does not exist."""
-    name = get_str(command, "name")
+    name = command.name
     if name not in state.global_parameters:
         raise errors.not_found(f"no global parameter '{name}'")
     del state.global_parameters[name]
@@ -236,8 +209,7 @@ def _clean_up_process(state: MetadataState, node: NodeInfo) -> list[Event]:
     return events
 
 
-def _get_node(state: MetadataState, command: Command) -> NodeInfo:
-    node_id = get_int(command, "node")
+def _get_node(state: MetadataState, node_id: int) -> NodeInfo:
     node = state.nodes.get(node_id)
     if node is None:
         raise errors.not_found(f"no node {node_id} in the cluster")

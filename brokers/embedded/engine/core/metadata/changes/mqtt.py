@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.budget import RemovalBudget
-from brokers.embedded.engine.core.metadata.changes.fields import get_int
-from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.events import (
+    Applied,
     DefinitionsChanged,
     Event,
     MqttSessionsChanged,
     QueueDeleted,
 )
 from brokers.embedded.engine.core.metadata.mqtt import (
-    Exchanges,
     Session,
     Subscription,
     get_bound_session,
     get_client_id,
     is_persistent,
+)
+from brokers.embedded.engine.core.metadata.mqtt_changes import (
+    Connect,
+    Delete,
+    Disconnect,
+    Expire,
+    ForgetWill,
+    SaveExchanges,
+    SaveRetainedFilters,
+    SessionChange,
+    Subscribe,
 )
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Binding, Definition
@@ -43,91 +51,20 @@ GUARANTEED_WILL_BYTES: Final = 2048
 """The same for the will of a client that returns to its session."""
 
 
-class SessionChange(Struct, frozen=True, array_like=True, tag=True):
-    """A change that is rejected with 405 unless ``connection`` is still the session's latest one.
-
-    A delayed change, such as one from a partitioned node, therefore cannot affect a later connection.
-    """
-
-    vhost: str
-    client_id: str
-    connection: str
-
-
-class Connect(SessionChange, frozen=True):
-    """Resume the session with the connection, user, expiry and will of ``session``, or else store that one."""
-
-    session: Session
-    is_clean_start: bool
-    ended_at: int = 0
-    """As in ``Disconnect``, for the connection that is taken over."""
-
-
-class Disconnect(SessionChange, frozen=True):
-    has_will: bool = True
-    expiry_s: int | None = None
-    ended_at: int = 0
-    """When the connection ended (ms), or 0 for the time of the command."""
-
-
-class Subscribe(SessionChange, frozen=True):
-    """Add subscriptions, which replace those with the same filters, and remove others."""
-
-    added: Sequence[Subscription] = ()
-    removed_filters: Sequence[str] = ()
-    wants_retained: bool = False
-
-
-class SaveExchanges(SessionChange, frozen=True):
-    exchanges: Exchanges
-
-
-class SaveRetainedFilters(SessionChange, frozen=True):
-    checksums: tuple[int, ...]
-    after: str = ""
-
-
-class Expire(SessionChange, frozen=True):
-    """Apply what is due in a disconnected session. An adopted one expires ``adopted_expiry_s`` from now."""
-
-    adopted_expiry_s: int
-
-
-class Delete(SessionChange, frozen=True):
-    """End the session."""
-
-
-class ForgetWill(SessionChange, frozen=True):
-    """Record that the will of ``connection`` was published."""
-
-
-AnySessionChange = (
-    Connect | Disconnect | Subscribe | SaveExchanges | SaveRetainedFilters | Expire | Delete | ForgetWill
-)
-
-
-def build_command(changes: Sequence[SessionChange], now_ms: int) -> Command:
-    return {"op": "change_mqtt_sessions", "now": now_ms, "changes": msgspec.to_builtins(changes)}
-
-
-def change_sessions(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def change_mqtt_sessions(state: MetadataState, command: commands.ChangeMqttSessions) -> Applied:
     """Apply the changes in order. The result lists the index, code and text of each rejected one."""
     if not state.site.is_writable:
         raise errors.precondition_failed(state.site.refusal())
-    try:
-        changes = msgspec.convert(command.get("changes"), list[AnySessionChange])
-    except msgspec.ValidationError as error:
-        raise ValueError(str(error)) from error
-    now_ms = get_int(command, "now")
+    changes = command.changes
     editors: dict[str, SessionEditor] = {}
     failures, vhost_count = [], len({change.vhost for change in changes})
     for index, change in enumerate(changes):
         try:
             if change.vhost not in editors:
                 editors[change.vhost] = SessionEditor(
-                    state, state.vhost(change.vhost), RemovalBudget(command, vhost_count)
+                    state, state.vhost(change.vhost), RemovalBudget(state.budget_bytes, vhost_count)
                 )
-            editors[change.vhost].apply(change, now_ms)
+            editors[change.vhost].apply(change, command.now_ms)
         except AmqpError as error:
             failures.append([index, error.code, error.text])
     return failures, [event for editor in editors.values() for event in editor.get_events()]
@@ -151,7 +88,7 @@ class SessionEditor:
             events.append(MqttSessionsChanged(self._vhost.name, self._client_ids, self._ended_recipients))
         return events
 
-    def apply(self, change: AnySessionChange, now_ms: int) -> None:
+    def apply(self, change: SessionChange, now_ms: int) -> None:
         """Apply one change. Raise ``AmqpError`` if it is rejected.
 
         A rejected change has no effect, except that ``Connect`` may have begun to end the previous session.
@@ -188,7 +125,7 @@ class SessionEditor:
             return
         elif isinstance(change, Delete):
             self.end(client_id)
-        else:
+        elif isinstance(change, Disconnect | Expire):
             self._expire(client_id, _advance(session, change, now_ms), now_ms)
         self._client_ids.append(client_id)
 

@@ -7,15 +7,8 @@ from dataclasses import replace
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.links.definitions import find_local_vhosts
 from brokers.embedded.engine.core.messages.table_values import is_same_json
-from brokers.embedded.engine.core.metadata.changes.fields import (
-    get_bool,
-    get_mapping,
-    get_optional_int,
-    get_optional_str,
-    get_str,
-)
-from brokers.embedded.engine.core.metadata.commands import Command
-from brokers.embedded.engine.core.metadata.events import Event, ParametersChanged
+from brokers.embedded.engine.core.metadata import commands
+from brokers.embedded.engine.core.metadata.events import Applied, Event, ParametersChanged
 from brokers.embedded.engine.core.metadata.parameters import NO_OWNER, SHOVEL, Parameter
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission
@@ -25,21 +18,21 @@ MAX_PARAMETERS = 2000
 """The limit for a cluster. Every node examines all parameters to find the links that it runs."""
 
 
-def set_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_parameter(state: MetadataState, command: commands.SetParameter) -> Applied:
     """Create or replace a parameter. Rejected if the vhost is missing (530), or a limit is reached (406)."""
-    vhost = state.vhost(get_str(command, "vhost"))
-    key, owner = (get_str(command, "component"), get_str(command, "name")), get_optional_str(command, "owner")
+    requested = command.parameter
+    vhost, key, owner = state.vhost(requested.vhost), (requested.component, requested.name), requested.owner
     if owner is not None and owner not in state.users:
         owner = NO_OWNER
     before = vhost.parameters.get(key)
     count = sum(len(other.parameters) for other in state.vhosts.values())
     if before is None and count >= MAX_PARAMETERS and state.site.role != "standby":
         raise errors.precondition_failed(f"the cluster has {MAX_PARAMETERS} parameters; delete one first")
-    after = replace(before or Parameter(vhost.name, *key, None), value=command.get("value"), owner=owner)
+    after = replace(before or Parameter(vhost.name, *key, None), value=requested.value, owner=owner)
     is_edited = before is None or before.owner != owner or not is_same_json(before.value, after.value)
-    after = replace(after, is_sealed=command.get("is_sealed") is True)
-    if command.get("is_paused") is not None:
-        after = replace(after, is_paused=get_bool(command, "is_paused"))
+    after = replace(after, is_sealed=requested.is_sealed)
+    if command.is_paused is not None:
+        after = replace(after, is_paused=command.is_paused)
     check_growth(state, vhost, measure_parameter(after) - measure_parameter(before), "set the parameter")
     if before is None and after.is_paused and after.component == SHOVEL and state.site.role != "standby":
         vhost.link_checkpoints[f"{SHOVEL}:{after.name}"] = {"is_restored": True}  # Its progress is unknown.
@@ -47,40 +40,40 @@ def set_parameter(state: MetadataState, command: Command) -> tuple[object, list[
     return {"created": before is None}, _store(state, after, restarts=is_edited) if is_changed else []
 
 
-def delete_parameter(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    parameter = _find(state, command)
+def delete_parameter(state: MetadataState, command: commands.DeleteParameter) -> Applied:
+    parameter = _find(state, command, command.revision)
     state.vhosts[parameter.vhost].remove_parameter(parameter)
     # A new shovel with the same name must not inherit the progress.
     state.vhosts[parameter.vhost].forget_link(f"{parameter.component}:{parameter.name}")
     return None, [ParametersChanged(parameter.vhost)]
 
 
-def pause_link(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    before, is_paused = _find(state, command), get_bool(command, "on")
+def pause_link(state: MetadataState, command: commands.PauseLink) -> Applied:
+    before, is_paused = _find(state, command), command.is_paused
     return None, [] if before.is_paused == is_paused else _store(state, replace(before, is_paused=is_paused))
 
 
-def restart_link(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def restart_link(state: MetadataState, command: commands.RestartLink) -> Applied:
     return None, _store(state, _find(state, command), restarts=True)
 
 
-def assign_link(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    vhost, link = state.vhost(get_str(command, "vhost")), get_str(command, "link")
-    if vhost.link_holders.get(link) != get_optional_int(command, "previous"):
+def assign_link(state: MetadataState, command: commands.AssignLink) -> Applied:
+    vhost, link = state.vhost(command.vhost), command.link
+    if vhost.link_holders.get(link) != command.previous:
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
-    if (holder := get_optional_int(command, "holder")) is None:
+    if (holder := command.holder) is None:
         vhost.forget_link(link)
     else:
         vhost.link_holders[link] = holder
     return None, []
 
 
-def set_link_checkpoint(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_link_checkpoint(state: MetadataState, command: commands.SetLinkCheckpoint) -> Applied:
     """Store a link's progress. It has no event, which would clear the route caches of all clients."""
-    vhost, link = state.vhost(get_str(command, "vhost")), get_str(command, "link")
-    if get_optional_int(command, "holder") not in (None, vhost.link_holders.get(link)):
+    vhost, link = state.vhost(command.vhost), command.link
+    if command.holder not in (None, vhost.link_holders.get(link)):
         raise errors.precondition_failed("the link was claimed by another node, or deleted")
-    if checkpoint := get_mapping(command, "checkpoint"):
+    if checkpoint := dict(command.checkpoint):
         vhost.link_checkpoints[link] = checkpoint
     else:
         vhost.link_checkpoints.pop(link, None)
@@ -111,10 +104,10 @@ def _is_unrestricted(state: MetadataState, user: str, parameter: Parameter) -> b
     )
 
 
-def _find(state: MetadataState, command: Command) -> Parameter:
-    vhost, component, name = (get_str(command, key) for key in ("vhost", "component", "name"))
+def _find(state: MetadataState, command: commands.ParameterCommand, revision: int | None = None) -> Parameter:
+    vhost, component, name = command.vhost, command.component, command.name
     parameter = state.vhost(vhost).parameters.get((component, name))
-    if parameter is None or command.get("revision") not in (None, parameter.revision):
+    if parameter is None or revision not in (None, parameter.revision):
         raise errors.not_found(f"no {component} '{name}' in vhost '{vhost}'")
     return parameter
 

@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.formats import get_fields
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.budget import UNFINISHED
 from brokers.embedded.engine.core.metadata.changes.access import create_vhost
-from brokers.embedded.engine.core.metadata.changes.fields import get_bool, get_int, get_mapping, get_str
 from brokers.embedded.engine.core.metadata.changes.topology import place_replicas
-from brokers.embedded.engine.core.metadata.commands import Command
-from brokers.embedded.engine.core.metadata.events import DefinitionsChanged, Event, Reason, SiteChanged
+from brokers.embedded.engine.core.metadata.events import (
+    Applied,
+    DefinitionsChanged,
+    Event,
+    Reason,
+    SiteChanged,
+)
 from brokers.embedded.engine.core.metadata.site import (
     LOCAL_VHOSTS,
     PROGRESS_FIELDS,
     ROLLBACK_VHOST,
+    Site,
     is_replicated,
     is_staging,
 )
@@ -25,16 +32,21 @@ from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
-Change = Callable[[MetadataState, Command], tuple[object, list[Event]]]
+Change = Callable[[MetadataState, Any], Applied]
 
 MAX_NAME_BYTES = 255
 
 
-def change_site(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
     """Change fields of the site's record. Rejected (406) if its role or pair has changed since ``version``."""
-    before, changes = state.site, get_mapping(command, "changes")
-    _check_version(state, command)
-    if command.get("if_empty") and any(map(is_replicated, state.queues())):
+    # A field of a later format can only have its default here, and older replicas do not know its name.
+    names = {field.name for field in get_fields(Site) if field.since_format <= state.format}
+    before, changes = (
+        state.site,
+        {name: getattr(command.values, name) for name in command.fields if name in names},
+    )
+    _check_version(state, command.version)
+    if command.if_empty and any(map(is_replicated, state.queues())):
         raise errors.precondition_failed(
             "the cluster has durable queues; only an empty cluster can be a standby"
         )
@@ -71,30 +83,29 @@ def _sorted_queues(state: MetadataState) -> list[QueueInfo]:
     return [state.by_group[group] for group in sorted(state.by_group)]
 
 
-def _check_version(state: MetadataState, command: Command) -> None:
-    if get_int(command, "version") != state.site.version:
+def _check_version(state: MetadataState, version: int) -> None:
+    if version != state.site.version:
         raise errors.precondition_failed(
             f"the site has changed in the meantime, and is now {state.site.role} in epoch {state.site.epoch}; "
             "check its status and try again"
         )
 
 
-def replicate(
-    changes: Mapping[str, Change], state: MetadataState, command: Command
-) -> tuple[object, list[Event]]:
+def replicate(changes: Mapping[type, Change], state: MetadataState, command: commands.Replicate) -> Applied:
     """Apply ``commands`` on a standby in one step. The result has the index and the error of each rejected one.
 
     A command with a budget must be the only one, because the whole step is repeated until it has finished.
     """
-    _check_version(state, command)
-    commands = command.get("commands")
-    if state.site.role != "standby" or not isinstance(commands, list):
+    _check_version(state, command.version)
+    if state.site.role != "standby":
         raise ValueError(f"only a standby replicates a list of commands, but the site is {state.site.role}")
     events: list[Event] = []
-    failures = []
-    for index, inner in enumerate(commands):
+    failures, budget_bytes = [], state.budget_bytes
+    for index, inner in enumerate(command.commands):
+        has_budget = isinstance(inner, commands.DeleteExchange) and inner.is_replaced
+        state.budget_bytes = budget_bytes if has_budget else None
         try:
-            value, inner_events = (_QUEUE_CHANGES.get(inner["op"]) or changes[inner["op"]])(state, inner)
+            value, inner_events = changes[type(inner)](state, inner)
         except (AmqpError, ValueError) as error:
             failures.append([index, error.text if isinstance(error, AmqpError) else str(error)])
         except Exception as error:  # The events of the other commands must not be lost.
@@ -106,16 +117,12 @@ def replicate(
     return {"failures": failures}, events
 
 
-def _add_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def add_queue(state: MetadataState, command: commands.AddQueue) -> Applied:
     """Create a queue unless it exists. The limits of its vhost do not apply: the primary has admitted it."""
-    vhost, name, type_ = get_str(command, "vhost"), get_str(command, "name"), get_str(command, "type")
-    arguments = arguments_from_json(command.get("arguments"))
-    replicas = place_replicas(state, get_mapping(command, "place"))
-    events = _ensure_local_vhost(state, vhost)
-    if name not in state.vhost(vhost).queues:
-        events += state.create_queue(
-            QueueInfo(vhost, name, True, False, None, arguments, 0, replicas, type=type_)
-        )
+    queue = replace(command.queue, replicas=place_replicas(state, command.placement))
+    events = _ensure_local_vhost(state, queue.vhost)
+    if queue.name not in state.vhost(queue.vhost).queues:
+        events += state.create_queue(queue)
     return None, events
 
 
@@ -123,22 +130,18 @@ def _ensure_local_vhost(state: MetadataState, name: str) -> list[Event]:
     return create_vhost(state, name) if name in LOCAL_VHOSTS and name not in state.vhosts else []
 
 
-def _retire_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def retire_queue(state: MetadataState, command: commands.RetireQueue) -> Applied:
     """Remove the queue ``group``, and give its name and bindings to the staging queue ``successor``, if any.
 
     With ``is_rolled_back``, the queue is moved to ``ROLLBACK_VHOST`` instead of being deleted.
     """
-    queue, successor = (
-        state.by_group.get(get_int(command, "group")),
-        state.by_group.get(get_int(command, "successor")),
-    )
-    if queue is None or (successor is None and get_int(command, "successor")):
+    queue, successor = state.by_group.get(command.group), state.by_group.get(command.successor)
+    if queue is None or (successor is None and command.successor):
         raise ValueError("a queue was deleted in the meantime")
-    type_, is_rolled_back = get_str(command, "type"), get_bool(command, "is_rolled_back")
-    events = _remove_queue(state, queue, is_rolled_back, has_successor=successor is not None)
+    events = _remove_queue(state, queue, command.is_rolled_back, has_successor=successor is not None)
     if successor is not None:
         events += state.rename_queue(
-            successor, replace(successor, vhost=queue.vhost, name=queue.name, type=type_)
+            successor, replace(successor, vhost=queue.vhost, name=queue.name, type=command.type)
         )
     elif queue.type == DELAY_QUEUE and _has_delayed_exchange(state, queue):
         events.append(DefinitionsChanged(removed=state.vhosts[queue.vhost].remove_exchange(queue.name)))
@@ -162,6 +165,3 @@ def _remove_queue(
 def _has_delayed_exchange(state: MetadataState, delay_queue: QueueInfo) -> bool:
     exchange = state.vhosts[delay_queue.vhost].exchanges.get(delay_queue.name)
     return exchange is not None and exchange.type == DELAYED_EXCHANGE_TYPE
-
-
-_QUEUE_CHANGES: Mapping[str, Change] = {"add_queue": _add_queue, "retire_queue": _retire_queue}

@@ -8,25 +8,15 @@ from itertools import chain
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import resource
-from brokers.embedded.engine.core.messages.table_values import arguments_from_json
+from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.budget import UNFINISHED, RemovalBudget
-from brokers.embedded.engine.core.metadata.changes.fields import (
-    get_bool,
-    get_int,
-    get_ints,
-    get_mapping,
-    get_optional_int,
-    get_optional_str,
-    get_str,
-)
 from brokers.embedded.engine.core.metadata.changes.mqtt import end_sessions
-from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.equivalence import (
     check_exchange_equivalent,
     check_exclusive_access,
     check_queue_equivalent,
 )
-from brokers.embedded.engine.core.metadata.events import DefinitionsChanged, Event, Reason
+from brokers.embedded.engine.core.metadata.events import Applied, DefinitionsChanged, Event, Reason
 from brokers.embedded.engine.core.metadata.placement import choose_replicas
 from brokers.embedded.engine.core.metadata.policies import MAX_QUEUES
 from brokers.embedded.engine.core.metadata.state import MetadataState
@@ -35,7 +25,6 @@ from brokers.embedded.engine.core.metadata.topology import (
     RESERVED_PREFIX,
     Binding,
     Definition,
-    Exchange,
     QueueInfo,
     ResourceKind,
 )
@@ -45,17 +34,9 @@ from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 
-def declare_exchange(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def declare_exchange(state: MetadataState, command: commands.DeclareExchange) -> Applied:
     """Create the exchange. If it already exists, the declaration must be equivalent (406)."""
-    exchange = Exchange(
-        vhost=get_str(command, "vhost"),
-        name=get_str(command, "name"),
-        type=get_str(command, "type"),
-        durable=get_bool(command, "durable"),
-        auto_delete=get_bool(command, "auto_delete"),
-        internal=get_bool(command, "internal"),
-        arguments=arguments_from_json(command.get("arguments")),
-    )
+    exchange = command.exchange
     vhost = state.vhost(exchange.vhost)
     existing = vhost.exchanges.get(exchange.name)
     if existing is not None:
@@ -72,7 +53,7 @@ def declare_exchange(state: MetadataState, command: Command) -> tuple[object, li
         check_growth(state, vhost, vhost.measure_addition(exchange), "declare the exchange")
     delay_events: list[Event] = []
     if exchange.type == DELAYED_EXCHANGE_TYPE and exchange.name not in vhost.delay_queues:
-        replicas = place_replicas(state, get_mapping(command, "place"))
+        replicas = place_replicas(state, command.placement)
         delay_events = state.create_queue(
             QueueInfo(vhost.name, exchange.name, True, False, None, {}, 0, replicas, type=DELAY_QUEUE)
         )
@@ -80,17 +61,16 @@ def declare_exchange(state: MetadataState, command: Command) -> tuple[object, li
     return {"created": True}, [DefinitionsChanged(added=[exchange]), *delay_events]
 
 
-def delete_exchange(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def delete_exchange(state: MetadataState, command: commands.DeleteExchange) -> Applied:
     """Delete the exchange if it exists. Rejected (406) if ``if_unused`` is set and it has bindings."""
-    vhost, name = state.vhost(get_str(command, "vhost")), get_str(command, "name")
-    if_unused = get_bool(command, "if_unused")
-    if name not in (vhost.unused_exchanges if command.get("if_postponed") else vhost.exchanges):
+    vhost, name = state.vhost(command.vhost), command.name
+    if name not in (vhost.unused_exchanges if command.if_postponed else vhost.exchanges):
         return {"deleted": False}, []
-    if if_unused and vhost.bindings_from(name):
+    if command.if_unused and vhost.bindings_from(name):
         raise errors.in_use(ResourceKind.EXCHANGE, name, vhost.name)
     incoming, outgoing = vhost.bindings_to((ResourceKind.EXCHANGE, name)), vhost.bindings_from(name)
     # In this order, because an auto-delete exchange is removed with its last outgoing binding.
-    part = RemovalBudget(command).take(chain(incoming, outgoing))
+    part = RemovalBudget(state.budget_bytes).take(chain(incoming, outgoing))
     is_whole = len(part) == len(incoming) + len(outgoing)
     removed = vhost.remove_exchange(name) if is_whole else _unbind_all(vhost, part)
     return {"deleted": True} if is_whole else UNFINISHED, [
@@ -104,13 +84,12 @@ def _unbind_all(vhost: VHost, bindings: Iterable[Binding]) -> list[Definition]:
     return [removed for key in keys if vhost.has_binding(key) for removed in vhost.unbind(key)]
 
 
-def bind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def bind(state: MetadataState, command: commands.Bind) -> Applied:
     """Add the binding if it does not exist.
 
     Rejected if the source or destination is missing (404), or for another connection's exclusive queue (405).
     """
-    binding = _parse_binding(command)
-    connection = get_str(command, "connection")
+    binding, connection = command.binding, command.connection
     state.exchange(binding.vhost, binding.source)
     if binding.kind is ResourceKind.QUEUE:
         check_exclusive_access(state.queue(binding.vhost, binding.destination), connection)
@@ -124,10 +103,9 @@ def bind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
     return None, [DefinitionsChanged(added=[binding])]
 
 
-def unbind(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def unbind(state: MetadataState, command: commands.Unbind) -> Applied:
     """Remove the binding if it exists, and delete an auto-delete exchange that loses its last binding."""
-    binding = _parse_binding(command)
-    connection = get_str(command, "connection")
+    binding, connection = command.binding, command.connection
     vhost = state.vhost(binding.vhost)
     if not vhost.has_binding(binding.key):
         return None, []
@@ -137,31 +115,9 @@ def unbind(state: MetadataState, command: Command) -> tuple[object, list[Event]]
     return None, [DefinitionsChanged(removed=removed), *state.remove_delay_queues(vhost, removed)]
 
 
-def _parse_binding(command: Command) -> Binding:
-    return Binding(
-        vhost=get_str(command, "vhost"),
-        source=get_str(command, "source"),
-        kind=ResourceKind(get_str(command, "kind")),
-        destination=get_str(command, "destination"),
-        routing_key=get_str(command, "routing_key"),
-        arguments=arguments_from_json(command.get("arguments")),
-    )
-
-
-def declare_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    """Create the queue. If it already exists, the declaration must be equivalent (405, 406)."""
-    requested = QueueInfo(
-        vhost=get_str(command, "vhost"),
-        name=get_str(command, "name"),
-        durable=get_bool(command, "durable"),
-        auto_delete=get_bool(command, "auto_delete"),
-        exclusive=get_optional_str(command, "exclusive"),
-        arguments=arguments_from_json(command.get("arguments")),
-        group=state.next_group,
-        replicas=get_ints(command, "replicas"),
-        home=get_optional_int(command, "home"),
-        type=get_str(command, "type"),
-    )
+def declare_queue(state: MetadataState, command: commands.DeclareQueue) -> Applied:
+    """Create the queue, and return its group. If it exists, the declaration must be equivalent (405, 406)."""
+    requested = replace(command.queue, group=state.next_group, uid="")
     existing = state.vhost(requested.vhost).queues.get(requested.name)
     if existing is not None:
         check_queue_equivalent(
@@ -179,59 +135,52 @@ def declare_queue(state: MetadataState, command: Command) -> tuple[object, list[
     if requested.exclusive in state.closed_connections:
         raise errors.queue_locked(requested.name, requested.vhost)
     if requested.home is None and not requested.replicas:
-        requested = replace(requested, replicas=place_replicas(state, get_mapping(command, "place")))
+        requested = replace(requested, replicas=place_replicas(state, command.placement))
     return {"created": True, "group": requested.group}, state.create_queue(requested)
 
 
-def place_replicas(state: MetadataState, request: Command) -> tuple[int, ...]:
-    """Choose a new queue's replica nodes from a command's ``place`` field. Raise 406 if none is available."""
-    live_nodes = [node for node in get_ints(request, "nodes") if not state.nodes or node in state.nodes]
+def place_replicas(state: MetadataState, request: commands.Placement) -> tuple[int, ...]:
+    """Choose a new queue's replica nodes. Raise 406 if none is available."""
+    live_nodes = [node for node in request.nodes if not state.nodes or node in state.nodes]
     if not live_nodes:
         raise errors.precondition_failed("no node in the cluster is available to host a replica of the queue")
     return choose_replicas(
-        get_int(request, "size"),
+        request.size,
         state.nodes or live_nodes,
         state.replica_counts,
         state.leader_counts,
-        get_int(request, "local"),
+        request.local,
         avoid=state.draining,
         down=state.nodes.keys() - live_nodes,
         domains=state.domains,
-        prefers_local=request.get("prefers_local") is True,
+        prefers_local=request.prefers_local,
     )
 
 
-def delete_queue(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def delete_queue(state: MetadataState, command: commands.DeleteQueue) -> Applied:
     """Delete the queue if it exists and, when ``group`` is given, still has that Raft group."""
-    vhost, name = get_str(command, "vhost"), get_str(command, "name")
-    group, reason = get_optional_int(command, "group"), Reason(get_str(command, "reason"))
-    queue = state.vhost(vhost).queues.get(name)
-    if queue is None or group not in (None, queue.group):
+    queue = state.vhost(command.vhost).queues.get(command.name)
+    if queue is None or command.group not in (None, queue.group):
         return {"deleted": False}, []
-    is_finished, events = remove_queues(state, [queue], reason, command)
+    is_finished, events = remove_queues(state, [queue], command.reason)
     return {"deleted": True} if is_finished else UNFINISHED, events
 
 
-def delete_queues_of_connection(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
-    queues = state.close_connection(get_str(command, "connection"))
-    is_finished, events = remove_queues(state, queues, Reason.CONNECTION_CLOSED, command)
+def delete_queues_of_connection(state: MetadataState, command: commands.DeleteQueuesOfConnection) -> Applied:
+    queues = state.close_connection(command.connection)
+    is_finished, events = remove_queues(state, queues, Reason.CONNECTION_CLOSED)
     return None if is_finished else UNFINISHED, events
 
 
 def remove_queues(
-    state: MetadataState,
-    queues: list[QueueInfo],
-    reason: Reason,
-    command: Command,
-    *,
-    may_return: bool = False,
+    state: MetadataState, queues: list[QueueInfo], reason: Reason, *, may_return: bool = False
 ) -> tuple[bool, list[Event]]:
-    """Remove queues within the budget of ``command``. Return whether all are gone, and the events.
+    """Remove queues within the command's budget. Return whether all are gone, and the events.
 
     A queue with too many bindings first loses those. With ``may_return``, the removal may never be finished, so
     that applies only to MQTT session queues, whose sessions end with their first lost subscription.
     """
-    budget, events = RemovalBudget(command), list[Event]()
+    budget, events = RemovalBudget(state.budget_bytes), list[Event]()
     for queue in sorted(queues, key=lambda queue: queue.group):  # A snapshot changes their order.
         if budget.remaining_bytes <= 0:
             return False, events
@@ -247,14 +196,14 @@ def remove_queues(
     return True, events
 
 
-def set_replicas(state: MetadataState, command: Command) -> tuple[object, list[Event]]:
+def set_replicas(state: MetadataState, command: commands.SetReplicas) -> Applied:
     """Set the replica nodes of a queue. Rejected (406) for an empty list, or duplicate or unknown nodes."""
-    vhost, name, replicas = get_str(command, "vhost"), get_str(command, "name"), get_ints(command, "replicas")
+    vhost, name, replicas = command.vhost, command.name, tuple(command.replicas)
     # Look up by group first: a delayed exchange's internal queue has the exchange's name and is not in the
     # queue table.
-    queue = state.by_group.get(get_int(command, "group")) or state.queue(vhost, name)
+    queue = state.by_group.get(command.group) or state.queue(vhost, name)
     description = resource(ResourceKind.QUEUE, name, vhost)
-    if (queue.vhost, queue.name, queue.group) != (vhost, name, get_int(command, "group")):
+    if (queue.vhost, queue.name, queue.group) != (vhost, name, command.group):
         raise errors.precondition_failed(f"{description} was deleted and redeclared in the meantime")
     if queue.home is not None:
         raise errors.precondition_failed(f"{description} is transient: it exists only on node {queue.home}")

@@ -139,16 +139,15 @@ def declare_queue(metadata: Metadata, context: Context, method: m.QueueDeclare) 
         return None if method.nowait else m.QueueDeclareOk(name, 0, 0)
 
     if is_transient:
-        return Commit(commands.declare_queue(queue), then)
+        return Commit(commands.DeclareQueue(queue), then)
     size = group_size(requested_group_size(arguments), len(metadata.state.nodes))
     live_nodes, leaders = context.live_nodes(), metadata.state.leader_counts
     # Clients that start together declare on all nodes at once. Balancing after each of their commands would
     # separate many leaders from their clients, although the total is balanced anyway.
     has_fewest_leaders = all(leaders.get(context.node, 0) <= leaders.get(node, 0) for node in live_nodes)
     prefers_local = has_fewest_leaders and context.user is not None
-    return Commit(
-        commands.declare_queue(queue, size, live_nodes, context.node, prefers_local=prefers_local), then
-    )
+    placement = commands.Placement(size, tuple(sorted(live_nodes)), context.node, prefers_local)
+    return Commit(commands.DeclareQueue(queue, placement), then)
 
 
 def _check_mqtt_queue(name: str, is_transient: bool, arguments: Arguments) -> None:
@@ -205,7 +204,7 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
     if queue is None:
         return None if method.nowait else m.QueueDeleteOk(0)
     check_exclusive_access(queue, context.connection)
-    command = commands.delete_queue(queue.vhost, queue.name, queue.group)
+    command = commands.DeleteQueue(queue.vhost, queue.name, queue.group)
 
     def on_closed(messages: int, consumers: int) -> Decision:
         if method.if_unused and consumers:
@@ -293,9 +292,9 @@ def declare_exchange(metadata: Metadata, context: Context, method: m.ExchangeDec
         check_hash_arguments(method.arguments)
     if is_delayed:
         size = group_size(None, len(metadata.state.nodes))
-        command = commands.declare_exchange(exchange, size, context.live_nodes(), context.node)
-        return Commit(command, reply_after_commit(reply))
-    return Commit(commands.declare_exchange(exchange), reply_after_commit(reply))
+        placement = commands.Placement(size, tuple(sorted(context.live_nodes())), context.node)
+        return Commit(commands.DeclareExchange(exchange, placement), reply_after_commit(reply))
+    return Commit(commands.DeclareExchange(exchange), reply_after_commit(reply))
 
 
 def delete_exchange(metadata: Metadata, context: Context, method: m.ExchangeDelete) -> Decision:
@@ -309,9 +308,7 @@ def delete_exchange(metadata: Metadata, context: Context, method: m.ExchangeDele
     reply = None if method.nowait else m.ExchangeDeleteOk()
     if name not in metadata.state.vhost(context.vhost).exchanges:
         return reply
-    commit = Commit(
-        commands.delete_exchange(context.vhost, name, method.if_unused), reply_after_commit(reply)
-    )
+    commit = Commit(commands.DeleteExchange(context.vhost, name, method.if_unused), reply_after_commit(reply))
     delay_queue = metadata.state.vhost(context.vhost).delay_queues.get(name)
     if delay_queue is None or context.user is None:
         return commit
@@ -353,7 +350,7 @@ def bind(metadata: Metadata, context: Context, method: m.QueueBind | m.ExchangeB
             f"its limit of {MAX_BINDINGS} bindings"
         )
     check_arguments_size(binding.arguments, "a binding", is_operator=context.user is None)
-    return Commit(commands.bind(binding, context.connection), reply_after_commit(reply))
+    return Commit(commands.Bind(binding, context.connection), reply_after_commit(reply))
 
 
 def unbind(metadata: Metadata, context: Context, method: m.QueueUnbind | m.ExchangeUnbind) -> Decision:
@@ -368,7 +365,7 @@ def unbind(metadata: Metadata, context: Context, method: m.QueueUnbind | m.Excha
         return reply
     if binding.kind is ResourceKind.QUEUE:
         check_exclusive_access(vhost.queues[binding.destination], context.connection)
-    return Commit(commands.unbind(binding, context.connection), reply_after_commit(reply))
+    return Commit(commands.Unbind(binding, context.connection), reply_after_commit(reply))
 
 
 def _build_binding(
