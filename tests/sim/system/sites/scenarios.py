@@ -134,7 +134,7 @@ async def lag_limit(pair: Pair) -> None:
     await pair.rejoin()
 
 
-async def _require_conflict(site: SiteWorld, command: api.DefinitionCommand[None]) -> None:
+async def _require_conflict(site: SiteWorld, command: api.Command[None]) -> None:
     try:
         await site.try_send(command)
     except ControlError as error:

@@ -442,8 +442,15 @@ def decode_proposal(payload: bytes) -> Proposal:
 
 def get_vhost(command: Command) -> str | None:
     """Return the virtual host that a command changes, if it names one."""
-    if isinstance(command, DeclareExchange | DeclareQueue | AddQueue | Bind | Unbind | SetParameter):
-        command = getattr(command, command.__struct_fields__[0])
+    match command:
+        case (
+            DeclareExchange(entity)
+            | DeclareQueue(entity)
+            | Bind(entity)
+            | Unbind(entity)
+            | SetParameter(entity)
+        ):
+            return entity.vhost
     return getattr(command, "vhost", None)
 
 

@@ -7,7 +7,7 @@ the same commands produce identical snapshots.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -97,7 +97,9 @@ class Snapshot(msgspec.Struct):
     vhosts: list[VHostSnapshot] = []
 
 
-_STATE_FIELDS = [name for name in Snapshot.__struct_fields__ if name not in ("relocated_groups", "vhosts")]
+_STATE_FIELDS: Final = [
+    name for name in Snapshot.__struct_fields__ if name not in ("relocated_groups", "vhosts")
+]
 """The fields that also have the same type in ``MetadataState``."""
 
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.messages.table_values import (
-    fields_to_json,
-    is_same_json,
-)
+from brokers.embedded.engine.core.messages.table_values import fields_to_json, is_same_json
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.changes.parameters import disown_parameters
 from brokers.embedded.engine.core.metadata.events import (
@@ -36,8 +33,7 @@ def set_vhost(state: MetadataState, command: commands.SetVhost) -> Applied:
     name, description, tags = command.vhost, command.description, tuple(command.tags)
     if not 0 < len(name.encode("utf-8", "surrogateescape")) <= 255:
         raise errors.precondition_failed("the name of a vhost must have 1 to 255 octets")
-    queue_type = command.default_queue_type
-    vhost = state.vhosts.get(name)
+    vhost, queue_type = state.vhosts.get(name), command.default_queue_type
     if vhost is None:
         events = create_vhost(state, name, description, tags)
         state.vhosts[name].default_queue_type = queue_type or ""

@@ -172,9 +172,8 @@ def set_drain(state: MetadataState, command: commands.SetDrain) -> Applied:
 
 
 def update_archive(state: MetadataState, command: commands.UpdateArchive) -> Applied:
-    key = command.key
-    if is_updated := state.archive.get(key) == command.previous:
-        state.archive[key] = command.value
+    if is_updated := state.archive.get(command.key) == command.previous:
+        state.archive[command.key] = command.value
     return {"is_updated": is_updated}, []
 
 

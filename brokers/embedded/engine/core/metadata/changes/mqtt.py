@@ -55,10 +55,9 @@ def change_mqtt_sessions(state: MetadataState, command: commands.ChangeMqttSessi
     """Apply the changes in order. The result lists the index, code and text of each rejected one."""
     if not state.site.is_writable:
         raise errors.precondition_failed(state.site.refusal())
-    changes = command.changes
     editors: dict[str, SessionEditor] = {}
-    failures, vhost_count = [], len({change.vhost for change in changes})
-    for index, change in enumerate(changes):
+    failures, vhost_count = [], len({change.vhost for change in command.changes})
+    for index, change in enumerate(command.changes):
         try:
             if change.vhost not in editors:
                 editors[change.vhost] = SessionEditor(
