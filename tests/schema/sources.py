@@ -10,8 +10,9 @@ from brokers.backup_storage.manifest import Manifest
 from brokers.embedded.engine.config import ClusterFile
 from brokers.embedded.engine.control.api import ClusterStatus
 from brokers.embedded.engine.control.discovery import MachineState
-from brokers.embedded.engine.core.metadata.changes.mqtt import AnySessionChange
-from brokers.embedded.engine.core.metadata.mqtt import Session, Will
+from brokers.embedded.engine.core.metadata.commands import AnyCommand, AnyDefinitionCommand, Proposal
+from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
+from brokers.embedded.engine.core.metadata.snapshot import Snapshot
 from brokers.embedded.engine.core.queue.gate_record import GateRecord
 from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
@@ -23,9 +24,12 @@ RELEASED_FORMAT: Final = 0
 
 ROOT_TYPES: Final[tuple[object, ...]] = (
     # The metadata
-    AnySessionChange,
-    Session,
-    Will,
+    Proposal,
+    AnyCommand,
+    Snapshot,
+    # The definitions that a standby reads
+    AnyDefinitionCommand,
+    SourceQueue,
     # The base of several control API results
     ClusterStatus,
     # Queue entries and snapshots
