@@ -5,7 +5,7 @@ from __future__ import annotations
 from brokers.embedded.engine.core.messages.blocks import encode_entry
 from brokers.embedded.engine.core.peer_messages import MAX_COPIED_BYTES
 from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
-from brokers.embedded.engine.core.queue import entries, standby_entries
+from brokers.embedded.engine.core.queue import entries, source_entries
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import codec as queue_codec
 from brokers.embedded.engine.core.queue_protocol import messages as m
@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.raft.records import Entry
 
 
 def encode_samples() -> dict[str, bytes]:
-    large, runs, cursor = bytes(MAX_COPIED_BYTES + 1), [(1, 2), (5, 9)], standby_entries.Cursor(1, 2, 3, 4)
+    large, runs, cursor = bytes(MAX_COPIED_BYTES + 1), [(1, 2), (5, 9)], source_entries.Cursor(1, 2, 3, 4)
     message = entries.message_prefix(b"r", b"\0<") + b"r\0<body"
     ends = [len(message) * count for count in range(1, 7)]
     batch = entries.encode_batch(2, 1, ends, [message] * 6, 8, 24)
@@ -54,10 +54,10 @@ def encode_samples() -> dict[str, bytes]:
         "copies entry": entries.encode_copies(3, runs),
         "close entry": entries.encode_close("reason"),
         "jump entry": entries.encode_jump(1),
-        "replicated entry": standby_entries.Replicated(cursor, [b"x"], 5, 6).encode(),
-        "gap entry": standby_entries.encode_gap(1),
-        "base entry": standby_entries.encode_base(cursor, b"state"),
-        "promote entry": standby_entries.encode_promote(2, is_forced=True),
+        "replicated entry": source_entries.Replicated(cursor, [b"x"], 5, 6).encode(),
+        "gap entry": source_entries.encode_gap(1),
+        "base entry": source_entries.encode_base(cursor, b"state"),
+        "promote entry": source_entries.encode_promote(2, is_forced=True),
         "archived entry": encode_entry(Entry(1, 3, 4, 2, b"x")),
         "queue snapshot columns": snapshot[4 + int.from_bytes(snapshot[:4], "big") :],
         "peer stream": outbox.take(),

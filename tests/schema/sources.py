@@ -9,6 +9,7 @@ from brokers.backup_storage.archive.queue_index import ArchivedLogs
 from brokers.backup_storage.manifest import Manifest
 from brokers.embedded.engine.config import ClusterFile
 from brokers.embedded.engine.control.api import ClusterStatus
+from brokers.embedded.engine.control.api.access import PolicyBounds
 from brokers.embedded.engine.control.discovery import MachineState
 from brokers.embedded.engine.core.metadata.commands import AnyCommand, AnyDefinitionCommand, Proposal
 from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
@@ -32,6 +33,8 @@ ROOT_TYPES: Final[tuple[object, ...]] = (
     SourceQueue,
     # The base of several control API results
     ClusterStatus,
+    # The limits on the parameters of a control command
+    PolicyBounds,
     # Queue entries and snapshots
     GateRecord,
     Cursor,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -289,7 +289,8 @@ def test_primary_is_promotable_only_with_a_recovery_point(
 ) -> None:
     source = Mock(polled_site=("key", 1), polled_at=inf, synced_at=synced_at)
     source.progress = ReplicationProgress(promotion_blocker=reported)
-    api = SiteApi(Mock(metadata=new_site(key="key", epoch=1)), Mock(), Mock(), source, Mock())
+    api = SiteApi(MagicMock(metadata=new_site(key="key", epoch=1)), MagicMock(), Mock(), Mock())
+    api._source = source
     progress, recovery_point_s = api._progress()
     assert (progress.promotion_blocker, recovery_point_s is None) == (blocker, bool(blocker))
 

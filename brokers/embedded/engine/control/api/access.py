@@ -34,7 +34,7 @@ MAX_NAME_CHARACTERS: Final = 1024
 _Name = Annotated[str, Meta(max_length=MAX_NAME_CHARACTERS)]
 
 
-class _PolicyBounds(TypedDict, total=False):
+class PolicyBounds(TypedDict, total=False):
     name: _Name
     priority: Integer
 
@@ -263,7 +263,7 @@ class SetPolicy(EntityCommand[Created]):
 
     @classmethod
     def from_params(cls, params: Params) -> Self:
-        validate(params, _PolicyBounds)
+        validate(params, PolicyBounds)
         return super().from_params(params)
 
 
