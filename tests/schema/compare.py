@@ -104,6 +104,7 @@ Every commit must upgrade from the last release without downtime (docs/formats.m
   1. Never remove, rename, reorder or retype anything that was released. Add a field, type or kind instead.
   2. For an addition, set NEWEST_FORMAT in cluster_format.py to {next_format}, and name that format:
      SINCE_FORMAT on a type, Annotated[T, Since(...)] and a default on a field,
+     Annotated[T, Since(..., (value,))] on each field that can hold a new enum or Literal value,
      SINCE_FORMATS for a queue entry kind. Use the addition only once the cluster has that format.
   3. List a new root type or encoder, or a module or type that has moved, in tests/schema/sources.py.
   4. Run `python -m tests.schema --write`, and commit tests/data/schema.txt."""

@@ -29,7 +29,7 @@ import msgspec
 
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.core.formats import DeclaredField, Since, get_fields
+from brokers.embedded.engine.core.formats import DeclaredField, Since, get_fields, get_since_format
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from compile_engine import COMPILED_MODULES
@@ -81,7 +81,7 @@ def _list_fields(cls: type) -> tuple[DeclaredField, ...]:
             origin is not NotRequired and name in vars(cls)["__required_keys__"]
         )
         inner = get_args(annotation)[0] if origin in (Required, NotRequired) else annotation
-        since = next((m.format for m in getattr(inner, "__metadata__", ()) if isinstance(m, Since)), 0)
+        since = get_since_format(inner)
         fields.append(DeclaredField(name, inner, msgspec.NODEFAULT if is_required else ..., since))
     return tuple(fields)
 
@@ -94,11 +94,19 @@ def _describe_default(field: DeclaredField) -> str:
         return ", optional"
     if isinstance(default, Enum):
         return f" = {default.value!r}"
-    if _list_fields(type(default)):
-        return f" = {type(default).__name__}()"
-    if isinstance(default, list | tuple | set | frozenset):
+    if inner_fields := _list_fields(type(default)):
+        values = {inner.name: getattr(default, inner.name) for inner in inner_fields}
+        changed = [f"{f.name}={values[f.name]!r}" for f in inner_fields if values[f.name] != f.default]
+        return f" = {type(default).__name__}({', '.join(changed)})"
+    if isinstance(default, set | frozenset):
         return f" = {sorted(default, key=repr)}"
+    if isinstance(default, list | tuple):
+        return f" = {list(default)}"
     return f" = {default!r}"
+
+
+def _overrides(command: type, method: str) -> bool:
+    return getattr(command, method) not in (getattr(api.Command, method), getattr(api.EntityCommand, method))
 
 
 class TypeDescriber:
@@ -119,11 +127,16 @@ class TypeDescriber:
                 for marker in arguments[1:]
                 if isinstance(marker, msgspec.Meta)
             ]
-            return " ".join([self._describe(arguments[0], key, since, is_result), *limits])
+            shape = self._describe(arguments[0], key, since, is_result)
+            for marker in arguments[1:]:
+                if isinstance(marker, Since):
+                    self._add_values(key, marker.values, max(since, marker.format))
+            return " ".join([shape, *limits])
         if origin is Literal:
-            for value in arguments if key[0] else ():
-                self.schema[key[0], f"{key[1]}={value!r}"] = Item("value")
+            self._add_values(key, arguments, since)
             return "literal"
+        if isinstance(annotation, type) and issubclass(annotation, Enum):
+            self._add_values(key, annotation, since)
         if origin in (Union, UnionType):
             shapes = set()
             for member in arguments:
@@ -151,6 +164,11 @@ class TypeDescriber:
             return self._add_class(annotation, since, is_result)
         return "None" if annotation is type(None) else str(getattr(annotation, "__name__", annotation))
 
+    def _add_values(self, key: Key, values: Iterable[object], since: int) -> None:
+        for value in values if key[0] else ():
+            encoded = value.value if isinstance(value, Enum) else value
+            self.schema[key[0], f"{key[1]}={encoded!r}"] = Item("value", since)
+
     def _add_class(self, cls: type, since: int, is_result: bool) -> str:
         owner = _name_of(cls)
         since = max(since, getattr(cls, "SINCE_FORMAT", 0))
@@ -174,6 +192,8 @@ class TypeDescriber:
         traits += [f"{config.tag_field} {config.tag!r}"] if config and config.tag is not None else []
         if issubclass(cls, api.Command) and hasattr(cls, "method"):
             traits.append(f"method {cls.method}")
+            traits += ["first field flattened"] if issubclass(cls, api.EntityCommand) else []
+            traits += [f"custom {name}" for name in ("to_params", "encode_result") if _overrides(cls, name)]
         self.schema[owner, ""] = Item(", ".join(traits), since, is_informational=is_informational)
         fields = _list_fields(cls)
         names = getattr(cls, "__struct_encode_fields__", [field.name for field in fields])
@@ -229,6 +249,11 @@ def _list_classes() -> Iterator[type]:
                 yield value
 
 
+def _is_code(value: object) -> bool:
+    """Return whether a constant is a number or a word, as opposed to a text for people."""
+    return type(value) in (int, bytes) or (type(value) is str and bool(re.fullmatch(r"[\w.-]+", value)))
+
+
 def describe_layouts(owner: str, module: ModuleType, source: str) -> Schema:
     """Return the ``struct`` layouts in ``source``, and the module's kinds and flags."""
     schema: Schema = {}
@@ -245,7 +270,7 @@ def describe_layouts(owner: str, module: ModuleType, source: str) -> Schema:
             if isinstance(layout, str):
                 schema[owner, name] = Item(f"layout {layout}")
                 named_calls |= set(ast.walk(statement))
-            elif type(value) in (int, bytes) and name.isupper() and not _LIMIT_NAME.search(name):
+            elif _is_code(value) and name.isupper() and not _LIMIT_NAME.search(name):
                 schema[owner, name] = Item(repr(value))
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and node not in named_calls and node.args:
@@ -265,9 +290,15 @@ def _describe_json_keys(module: str, path: str) -> Schema:
     for node in ast.walk(scope):
         if isinstance(node, ast.Dict):
             keys += node.keys
-        elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
+        elif isinstance(node, ast.Subscript):
             keys.append(node.slice)
-    names = sorted(repr(key.value) for key in keys if isinstance(key, ast.Constant))
+        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "get":
+            keys += node.args[:1]
+        elif isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
+            keys.append(node.left)
+    names = sorted(
+        repr(key.value) for key in keys if isinstance(key, ast.Constant) and type(key.value) is str
+    )
     return {(f"{module}.{path}".rstrip("."), name): Item("key") for name in names}
 
 

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
+import json
+from decimal import Decimal
+from math import inf
+
+from brokers.embedded.engine.core.amqp.table import Timestamp
 from brokers.embedded.engine.core.messages.blocks import encode_entry
+from brokers.embedded.engine.core.metadata import codec as metadata_codec
+from brokers.embedded.engine.core.metadata import commands, mqtt_changes
+from brokers.embedded.engine.core.metadata.mqtt import Session
 from brokers.embedded.engine.core.peer_messages import MAX_COPIED_BYTES
 from brokers.embedded.engine.core.peer_stream import FRAGMENT_BYTES, Outbox
 from brokers.embedded.engine.core.queue import entries, source_entries
@@ -31,6 +39,10 @@ def encode_samples() -> dict[str, bytes]:
     for index, payload in enumerate(history.values(), 1):
         state.apply(index, payload)
     snapshot = state.dump()
+    header_end = 4 + int.from_bytes(snapshot[:4], "big")
+    header = json.loads(snapshot[4:header_end])
+    table = {"a": [b"\xff", inf, Decimal("1.0"), Timestamp(1), "\udcff", None], "b": {"$time": 1}}
+    session = mqtt_changes.Connect("/", "c", "", Session("s", user="u"), True)
 
     outbox = Outbox()
     outbox.put(1, b"\x91\x01", 1)
@@ -59,6 +71,9 @@ def encode_samples() -> dict[str, bytes]:
         "base entry": source_entries.encode_base(cursor, b"state"),
         "promote entry": source_entries.encode_promote(2, is_forced=True),
         "archived entry": encode_entry(Entry(1, 3, 4, 2, b"x")),
-        "queue snapshot columns": snapshot[4 + int.from_bytes(snapshot[:4], "big") :],
+        "queue snapshot columns": snapshot[header_end:],
+        **{f"queue snapshot header {key}": json.dumps(value).encode() for key, value in header.items()},
+        "metadata table": metadata_codec.encode(commands.Proposal(commands.SetGlobalParameter("p", table))),
+        "metadata array": metadata_codec.encode(session),
         "peer stream": outbox.take(),
     }

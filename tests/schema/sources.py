@@ -72,21 +72,26 @@ JSON_BUILDERS: Final = {
     "control.auth": ("Challenge", "ClientHandshake", "ServerHandshake"),
     "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
     "core.queue.state": ("QueueState.dump",),
+    "links.federation": ("FederatedExchangeLink",),
+    "links.shovel": ("Shovel", "_build_stream_progress"),
+    "management.archive_lease": ("ArchiveLeaseApi._describe",),
     "node.cluster.admissions": ("",),
     "node.cluster.peers": ("Peers.hello",),
     "node.cluster.rpc": ("RpcDispatcher.forward", "RpcDispatcher._handle_call"),
 }
-"""The functions and classes that build JSON objects by hand, by module. Their keys are part of the schema."""
+"""The functions and classes that build or read JSON objects by hand, by module. The schema has their keys."""
 
 CONSTANT_MODULES: Final = (
     "backup_storage.archive.manifest",
     "backup_storage.manifest",
+    "control.auth",
+    "control.protocol",
     "core.messages.formats",
     "core.queue.state",
     "core.raft.messages",
     "core.raft.records",
 )
-"""The modules whose numbers are kinds, flags or versions, in addition to all modules that import ``struct``."""
+"""The modules whose constants are kinds, flags or versions, in addition to all modules that import ``struct``."""
 
 DESCRIBED_ENCODERS: Final = (
     "archiver.writer",

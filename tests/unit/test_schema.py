@@ -32,6 +32,7 @@ from msgspec import Struct
 from brokers.embedded.engine.core.formats import Since
 HEADER = struct.Struct(">BQ")
 PUBLISH, SETTLE = range(2)
+NOT_FOUND = "not-found"
 class Outcome(IntEnum):
     ACK = 0
 class Run(NamedTuple):
@@ -42,6 +43,7 @@ class Vote(Struct, array_like=True, tag=1):
     outcome: Outcome
     run: Run
     role: Literal["leader"]
+    last_run: Run = Run(1)
     weight: int = 1
 class Ping(Struct, array_like=True, tag=2):
     pass
@@ -98,6 +100,10 @@ def test_committed_schema_is_current() -> None:
         ("Vote | Ping", "Vote", "Ping was removed"),
         ("tag=2", "tag=4", "Ping changed"),
         ("ACK = 0", "ACK = 1", "Outcome =0 was removed"),
+        ("ACK = 0", "ACK = 0\n    DROP = 1", "Vote outcome=1 is new, but has the released format"),
+        ('["leader"]', '["leader", "learner"]', "role='learner' is new, but has the released format"),
+        ("Run(1)", "Run(2)", "Vote last_run changed"),
+        ('"not-found"', '"missing"', "NOT_FOUND changed"),
         (">BQ", ">BI", "HEADER changed from `layout >BQ` to `layout >BI`"),
         ("PUBLISH, SETTLE", "SETTLE, PUBLISH", "PUBLISH changed from `0` to `1`"),
     ],
@@ -111,8 +117,7 @@ def test_change_is_refused_even_with_a_new_format(old: str, new: str, problem: s
     [
         (LAST_FIELD, LAST_FIELD + "\n    boot: Annotated[int, Since(17)] = 0"),
         ("Message = Vote | Ping", "Pong.SINCE_FORMAT = 17\nMessage = Vote | Ping | Pong"),
-        ("ACK = 0", "ACK = 0\n    DROP = 1"),
-        ('["leader"]', '["leader", "learner"]'),
+        ('Literal["leader"]', 'Annotated[Literal["leader", "learner"], Since(17, ("learner",))]'),
         ("SETTLE = range(2)", "SETTLE, RETURN = range(3)"),
     ],
 )

@@ -24,6 +24,8 @@ from brokers.backup_storage.parts import decompress
 from brokers.backup_storage.signing import canonical_json, sign_document, verify_document
 
 Document = TypeVar("Document")
+FIRST_FORMAT_VERSION: Final = 3
+"""The version of release 0.9.0. Archives since then stay readable, and keep their identity file."""
 FORMAT_VERSION: Final = 3
 PAYLOAD_KEY: Final = "content"
 MAX_FILE_BYTES: Final = 256 << 20
@@ -194,7 +196,7 @@ class ArchiveSegment:
 
 def identity_file_content(keys: Keys, name: str) -> bytes:
     """Return the content of the file that marks a folder as the archive ``name``, whose name is unique."""
-    return f"{name} format {FORMAT_VERSION} key {keys.id}\n".encode()
+    return f"{name} format {FIRST_FORMAT_VERSION} key {keys.id}\n".encode()
 
 
 def create_archive(store: ArchiveStore, keys: Keys, name: str) -> None:
@@ -242,7 +244,7 @@ def read_head(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead:
 
 def _read_document(raw: bytes, keys: Keys, document_type: type[Document], description: str) -> Document:
     def parse(content: Mapping[str, Any]) -> Document:
-        if content["format"] < FORMAT_VERSION:
+        if content["format"] < FIRST_FORMAT_VERSION:
             raise ValueError(f"format {content['format']} is no longer supported; start a new archive")
         return msgspec.convert(content, document_type)
 

@@ -20,7 +20,7 @@ from django.utils import timezone
 
 from brokers.adapters.control.logs import ArchiverReport
 from brokers.adapters.errors import RequestRejected
-from brokers.backup_storage.archive import recovery
+from brokers.backup_storage.archive import manifest, recovery
 from brokers.backup_storage.archive.manifest import Round, read_head, write_head
 from brokers.backup_storage.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.backup_storage.archive.recovered_queue import FrameList, RecoveredQueue
@@ -112,6 +112,16 @@ def test_recovery_page_links_to_settings_without_an_archive(
     html = response.content.decode()
     assert "This cluster has no archive." in html
     assert f'hx-get="{SETTINGS_URL}"' in html
+
+
+def test_archive_stays_usable_after_a_release_raises_its_version(
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive_row = create_archive(row)
+    name, keys = archive_row.name, runner.archive_keys(archive_row)
+    before = read_head(ArchiveStore(), keys, name), manifest.identity_file_content(keys, name)
+    monkeypatch.setattr(manifest, "FORMAT_VERSION", manifest.FORMAT_VERSION + 1)
+    assert (read_head(ArchiveStore(), keys, name), manifest.identity_file_content(keys, name)) == before
 
 
 def test_recovery_works_for_an_archive_shorter_than_one_second(

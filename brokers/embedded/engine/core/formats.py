@@ -20,9 +20,10 @@ from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 
 
 class Since(NamedTuple):
-    """Marks a field that ``format`` added to an existing type."""
+    """Marks a field that ``format`` added, or only the ``values`` that it added to an enum or a ``Literal``."""
 
     format: int
+    values: tuple[object, ...] = ()
 
 
 class FormatTooOld(Exception):
@@ -63,7 +64,7 @@ def get_fields(cls: type) -> tuple[DeclaredField, ...]:
         return ()
     annotations = get_type_hints(cls, include_extras=True)
     return tuple(
-        DeclaredField(name, annotations[name], default, _get_since_format(annotations[name]))
+        DeclaredField(name, annotations[name], default, get_since_format(annotations[name]))
         for name, default in defaults.items()
     )
 
@@ -74,9 +75,16 @@ def _get_default(field: dataclasses.Field[object]) -> object:
     return msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
 
 
-def _get_since_format(annotation: object) -> int:
+def get_since_format(annotation: object) -> int:
     markers = getattr(annotation, "__metadata__", ())
-    return next((marker.format for marker in markers if isinstance(marker, Since)), 0)
+    return next((marker.format for marker in markers if isinstance(marker, Since) and not marker.values), 0)
+
+
+@cache
+def _find_markers(annotation: object) -> tuple[Since, ...]:
+    if isinstance(annotation, Since):
+        return (annotation,)
+    return tuple(marker for argument in get_args(annotation) for marker in _find_markers(argument))
 
 
 @cache
@@ -90,18 +98,22 @@ def _is_plain(annotation: Any) -> bool:
     return annotation in (Any, bool, bytes, float, int, str, type(None), ...)
 
 
-def get_required_format(value: object) -> int:
+def get_required_format(value: object, annotation: object = None) -> int:
     """Return the oldest format that can represent ``value`` and everything in it, or 0 if every format can."""
     required: int = getattr(type(value), "SINCE_FORMAT", 0)
     cls: type = type(value)
     if fields := get_fields(cls):
         for field in fields:
             if (item := getattr(value, field.name)) != field.default:
-                nested = 0 if _is_plain(field.annotation) else get_required_format(item)
+                nested = 0 if _is_plain(field.annotation) else get_required_format(item, field.annotation)
                 required = max(required, field.since_format, nested)
     elif isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray | memoryview):
-        items = value.values() if isinstance(value, Mapping) else value
-        required = max([required, *map(get_required_format, items)])
+        items = value.items() if isinstance(value, Mapping) else value
+        required = max([required, *(get_required_format(item, annotation) for item in items)])
+    else:
+        required = max(
+            [required, *(since.format for since in _find_markers(annotation) if value in since.values)]
+        )
     return required
 
 

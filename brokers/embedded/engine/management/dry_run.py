@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import ControlError, Params
 from brokers.embedded.engine.control.rows import Row
@@ -97,7 +98,9 @@ async def check_definitions(documents: dict[Path, dict[str, Any]], warn: Warn, *
 
     With ``has_cluster``, a reference to an object that they do not define only gets a warning.
     """
-    bootstrap = DefaultAccess.from_environment().bootstrap_command("dry-run", [NodeInfo(1, "node1", {})])
+    bootstrap = DefaultAccess.from_environment().bootstrap_command(
+        "dry-run", [NodeInfo(1, "node1", {})], NEWEST_FORMAT
+    )
     dry_run = DryRun(bootstrap, env.MQ_DEFAULT_QUEUE_TYPE, has_other_definitions=has_cluster)
     for path, document in documents.items():
         await import_document(dry_run.call, path, document, warn)

@@ -24,6 +24,8 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.node.clocks import boot_time_ns
 
 LAG_EXCEEDED = "the standby site has not acknowledged within the lag limit"
+CONNECTED_WITHIN_S = 3.0
+"""The other site counts as connected for this long after it has answered."""
 REFUSE_CLIENTS_AFTER_S = 60.0
 """A primary that the lag limit has blocked for this long refuses clients, so that they try the other site."""
 CHECKPOINT_INTERVAL_S = 5.0
@@ -44,8 +46,8 @@ class SiteGuard:
         """The time (``monotonic_s``) of this node's last poll that the standby has acknowledged."""
         self.knows_role = False
         """False from the start of the process until it is known that the other site has not taken over."""
-        self.other_report: tuple[str, site_pair.SiteReport] | None = None
-        """The key of the other site, and its last report."""
+        self.contact: tuple[site_pair.SiteReport, float, str] | None = None
+        """The last report of the other site, its time (``monotonic_s``), and the key of that site."""
         self.definitions_version = 0
         """Incremented whenever the replicated definitions may have changed. Valid only in this process."""
         self._last_progress = (0, monotonic_s())
@@ -60,8 +62,10 @@ class SiteGuard:
 
     def limit_format(self, supported: int) -> int:
         """Return how far the other site lets this one raise its format. See ``site_pair.limit_format``."""
-        key, report = self.other_report or ("", None)
-        return site_pair.limit_format(self.site, report if key == self.site.key else None, supported)
+        report, received_at, key = self.contact or (None, -inf, "")
+        # The other site may have been rolled back since an older report.
+        is_current = key == self.site.key and monotonic_s() - received_at < CONNECTED_WITHIN_S
+        return site_pair.limit_format(self.site, report if is_current else None, supported)
 
     def is_lag_exceeded(self) -> bool:
         site = self._metadata.state.site

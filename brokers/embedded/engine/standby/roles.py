@@ -45,7 +45,7 @@ from brokers.embedded.engine.node.cluster.snapshots import Snapshots
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.local_node import Credentials
 from brokers.embedded.engine.node.scheduler import TICK_S
-from brokers.embedded.engine.node.site_guard import monotonic_s
+from brokers.embedded.engine.node.site_guard import CONNECTED_WITHIN_S, monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 from brokers.embedded.engine.standby.client import SiteClient, parse_address
 from brokers.embedded.engine.standby.follower import CLOCK_TOLERANCE_MS, Follower, add_site_state
@@ -55,8 +55,6 @@ from brokers.embedded.engine.standby.source import SourceApi
 REHEARSAL_TTL_S: Final = 86_400.0
 """The lifetime of a rehearsal's invitation, which is its credential for the whole copy."""
 CONTACT_INTERVAL_S: Final = 0.5
-CONNECTED_WITHIN_S: Final = 3.0
-"""The other site counts as connected for this long after it has answered."""
 STARTUP_CONTACT_TIMEOUT_S: Final = 2.0
 LIMIT_ACK_TIMEOUT_S: Final = 5.0
 STEP_INTERVAL_S: Final = 0.1
@@ -89,8 +87,6 @@ class SiteApi(SiteComponent):
         )
         self._follower: Follower | None = None
         self._site_client: SiteClient | None = None
-        self._contact: tuple[SiteReport, float] | None = None
-        """The other site's last report, and its time (``monotonic_s``)."""
         self._contact_problem = ""
         cluster.calls.methods |= self.methods | self._source.methods | queues.methods
         for work in (self.keep_contact, self.follow, self.advance):
@@ -157,7 +153,7 @@ class SiteApi(SiteComponent):
     async def _react(self, report: SiteReport, key: str, asked_in_version: int | None = None) -> None:
         if report.cluster == self._state.cluster:
             raise conflict("the address of the other site leads to this cluster, or to a copy of its data")
-        self._contact, self._guard.other_report = (report, monotonic_s()), (key, report)
+        self._guard.contact = report, monotonic_s(), key
         is_acknowledged = monotonic_s() - self._guard.acknowledged_at < api.MIN_MAX_LAG_S / 2
         await self._update(
             key,
@@ -320,9 +316,9 @@ class SiteApi(SiteComponent):
         site = self._site
         if not site.key:
             return None
-        if self._contact is None:
+        if self._guard.contact is None:
             return OtherSite(site.other_name, site.other_addresses, None, None, None, False, site.is_detached)
-        report, age_s = self._contact[0], round(monotonic_s() - self._contact[1], 3)
+        report, age_s = self._guard.contact[0], round(monotonic_s() - self._guard.contact[1], 3)
         return OtherSite(
             site.other_name,
             site.other_addresses,
@@ -363,7 +359,7 @@ class SiteApi(SiteComponent):
         return progress, (max(0, age_ms) + error_ms) / 1000 if site.synced_at and age_ms > -error_ms else None
 
     def _promotion_wait_s(self) -> float | None:
-        return self._guard.promotion_wait_s(None if self._contact is None else self._contact[0])
+        return self._guard.promotion_wait_s(None if self._guard.contact is None else self._guard.contact[0])
 
     # -- pairing --------------------------------------------------------------------------------------
 

@@ -136,6 +136,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
 
     scheduler = SimpleNamespace(now=lambda: 0.0)
     machines = machines_with(
+        peers=SimpleNamespace(format=NEWEST_FORMAT),
         local=SimpleNamespace(
             config=SimpleNamespace(
                 nodes=(me, running, lost),

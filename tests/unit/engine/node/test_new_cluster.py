@@ -17,7 +17,7 @@ def test_first_command_sets_the_format_and_the_default_vhost(
 ) -> None:
     monkeypatch.setenv("MQ_DEFAULT_VHOST", vhost)
     metadata, replica = Metadata(), Metadata()
-    command = DefaultAccess.from_environment().bootstrap_command("cluster", NODES)
+    command = DefaultAccess.from_environment().bootstrap_command("cluster", NODES, NEWEST_FORMAT)
     assert metadata.apply(commands.Proposal(command, 1, 1)).error is None
     replica.restore(metadata.snapshot())
     assert (replica.state.format, replica.state.default_vhost) == (NEWEST_FORMAT, vhost)

@@ -381,7 +381,7 @@ class Machines(Api):
     async def _check_applicant(self, command: api.Join) -> None:
         """Raise ControlError if the machine cannot join the cluster."""
         host = command.host
-        if command.format < self._state.format:
+        if command.format < self._peers.format:
             raise ControlError(
                 protocol.VERSION_MISMATCH,
                 "this machine runs an older version of mqconsole than the cluster; install the same version",

@@ -150,14 +150,16 @@ class Memberships:
                     if self._queues.has_outdated_settings(group) or not self._step(group, desired):
                         self._pending_groups[group] = None
         # The lease depends on the voters, so the metadata leader relies on its own log instead.
-        if (
+        is_current_leader = (
             multi.is_leader(METADATA_GROUP)
             and self._replication.last_applied(METADATA_GROUP) >= multi.status(METADATA_GROUP).commit
-        ):
+        )
+        if is_current_leader:
             self._step(METADATA_GROUP, self._desired_members(METADATA_GROUP) or set())
         if self._local.has_joined and not self._has_pending_command:
             self._add_nodes()
-            self._raise_format()
+            if is_current_leader and self._metadata.state.format < NEWEST_FORMAT:
+                self._raise_format()
 
     def _desired_members(self, group: int) -> set[int] | None:
         if group == METADATA_GROUP:
@@ -202,10 +204,9 @@ class Memberships:
     def _raise_format(self) -> None:
         """On the metadata leader, raise the cluster's format once all nodes and both sites support it."""
         state, peers = self._metadata.state, self._peers
-        if state.format >= NEWEST_FORMAT or not self._replication.multi.is_leader(METADATA_GROUP):
-            return
+        nodes = {*state.nodes, *peers.connections}  # A new node connects before the metadata has it.
         # This precedes the command, so that no crash can leave the command in a log without the record.
-        peers.raise_format(self._guard.limit_format(peers.supported_format(state.nodes)))
+        peers.raise_format(self._guard.limit_format(peers.supported_format(nodes)))
         if peers.format > state.format:
             _log.info(
                 "all nodes support format %d; the cluster now uses it, and older releases can no longer join",

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import IMPORTED_DEFINITIONS, ConfigError
 from brokers.embedded.engine.control import protocol
 from brokers.embedded.engine.control.protocol import ControlError
@@ -76,11 +75,11 @@ class DefaultAccess:
         user = "" if env.MQ_DEFINITIONS else user  # As in RabbitMQ, the definitions name all users.
         return cls(user, env.MQ_DEFAULT_PASSWORD, vhost, env.MQ_DEFAULT_USER_TAGS, permission)
 
-    def bootstrap_command(self, cluster_id: str, nodes: Sequence[NodeInfo]) -> commands.Command:
+    def bootstrap_command(self, cluster_id: str, nodes: Sequence[NodeInfo], format_: int) -> commands.Command:
         """Return the one command that creates the cluster and its user, so that no other user ever exists."""
         password_hash = hash_password(self.password, secrets.token_bytes(SALT_BYTES))
         user = User(self.user, password_hash, tuple(self.tags))
-        return commands.Bootstrap(cluster_id, NEWEST_FORMAT, user, tuple(nodes), self.vhost, self.permission)
+        return commands.Bootstrap(cluster_id, format_, user, tuple(nodes), self.vhost, self.permission)
 
 
 def _read_pattern(variable: str) -> str:

@@ -117,12 +117,13 @@ class Startup:
 
     def bootstrap(self) -> None:
         """On the metadata leader of a new cluster, submit the command that initializes the metadata."""
-        state = self._metadata.state
+        state, config = self._metadata.state, self._local.config
         if state.cluster or self._bootstrapping or not self._replication.multi.is_leader(METADATA_GROUP):
             return
         self._bootstrapping = True
-        nodes = [NodeInfo(node.id, node.name, node.addresses) for node in self._local.config.nodes]
-        command = self._default_access.bootstrap_command(self._local.config.cluster_id, nodes)
+        nodes = [NodeInfo(node.id, node.name, node.addresses) for node in config.nodes]
+        # Not the newest format: another founder may run an older release.
+        command = self._default_access.bootstrap_command(config.cluster_id, nodes, config.format)
         self._service.submit(command, self._bootstrapped, self._scheduler.now())
 
     def _bootstrapped(self, result: object) -> None:
