@@ -14,6 +14,7 @@ from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.formats import Since
+from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.management import base
 from brokers.embedded.engine.management.history import HistoryApi
@@ -157,3 +158,17 @@ def test_call_from_a_newer_release_is_refused_only_if_it_uses_something_new(
         asyncio.run(make_calls(1, []).call("ping", NewerPing(is_deep=True).to_params()))
     with pytest.raises(ControlError, match="unknown method 'newer'"):
         asyncio.run(make_calls(1, []).call("newer", {}))
+
+
+@pytest.mark.parametrize(
+    "method", ["declare_queue", "declare_exchange", "bind", "unbind", "set_policy", "set_operator_policy"]
+)
+def test_standby_refuses_a_change_even_if_it_would_have_no_effect(method: str) -> None:
+    async def succeed(params: object) -> object:
+        return {}
+
+    calls = make_calls(1, [])
+    calls.methods[method] = succeed
+    calls._metadata.state.site = Site(role="standby")
+    with pytest.raises(ControlError, match="this site is a standby"):
+        asyncio.run(calls.call(method, {"vhost": "/"}))

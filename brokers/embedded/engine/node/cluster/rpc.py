@@ -139,7 +139,7 @@ class RpcDispatcher:
         # The commands that work in the console's virtual host only move and repair replicas.
         is_change = (
             command.effect != "read"
-            and issubclass(command, api.VhostCommand)
+            and issubclass(command, api.VhostCommand | api.EntityCommand)
             and not command.allows_console_vhost
         )
         if is_change and not site.is_writable and str(params.get("vhost")) not in LOCAL_VHOSTS:
