@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cProfile import Profile
 from decimal import Decimal
 from typing import Annotated, Any, ClassVar, get_args
 
@@ -14,7 +15,7 @@ from brokers.embedded.engine.core.amqp.table import MAX_DEPTH, Timestamp
 from brokers.embedded.engine.core.metadata import codec, commands, mqtt_changes, snapshot
 from brokers.embedded.engine.core.metadata.changes import CHANGES
 from brokers.embedded.engine.core.metadata.commands import Command, Proposal, UnknownCommand
-from brokers.embedded.engine.core.metadata.mqtt import Session
+from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
@@ -105,3 +106,15 @@ def test_a_newer_command_or_field_is_refused_during_an_upgrade(
     assert refused.error.code == 406
     assert f"needs cluster format {NEXT_FORMAT}" in refused.error.text
     assert (applied.error, list(cluster.metadata.state.nodes)) == (None, [1, 2])
+
+
+def test_the_codec_does_not_visit_each_qos2_exchange() -> None:
+    def count_calls(count: int) -> int:
+        exchanges = Exchanges(tuple((packet_id, True, (1,)) for packet_id in range(count)))
+        change = mqtt_changes.SaveExchanges("/", "c", "", exchanges)
+        with Profile() as profile:
+            encode(Proposal(commands.ChangeMqttSessions([change], 0)))
+        return sum(entry.callcount for entry in profile.getstats())
+
+    count_calls(1)  # Fills the caches.
+    assert count_calls(1000) < count_calls(1) + 100

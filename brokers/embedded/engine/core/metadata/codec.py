@@ -9,10 +9,11 @@ field is used. The defaults are therefore part of the format.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache, reduce
 from operator import or_
-from typing import Any, Final, TypeVar
+from types import UnionType
+from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
@@ -35,38 +36,45 @@ def encode(value: object) -> bytes:
     return _ENCODER.encode(to_json(value)).encode("ascii")
 
 
+def _is_json(annotation: object) -> bool:
+    """Return whether ``annotation`` permits only values that need no conversion, such as a tuple of integers."""
+    if get_origin(annotation) in (tuple, Sequence, UnionType):
+        return all(map(_is_json, get_args(annotation)))
+    return annotation is ... or annotation in _PLAIN_TYPES
+
+
 @cache
-def _get_layout(cls: type) -> tuple[dict[str, object], dict[str, object], bool]:
-    """Return the tag of a type, the defaults of its fields, and whether it is encoded as an array."""
+def _get_layout(cls: type) -> tuple[dict[str, object], dict[str, object], set[str], bool]:
+    """Return the tag of a type, the defaults of its fields, those to convert, and whether it is an array."""
     config = getattr(cls, "__struct_config__", None)
     tag = {config.tag_field: config.tag} if config and config.tag else {}
     defaults = {field.name: field.default for field in get_fields(cls)}
-    return tag, defaults, config.array_like if config else issubclass(cls, tuple)
+    nested = {field.name for field in get_fields(cls) if not _is_json(field.annotation)}
+    return tag, defaults, nested, config.array_like if config else issubclass(cls, tuple)
 
 
-def to_json(value: object) -> Any:
+def to_json(value: Any) -> Any:
     cls: type = type(value)
-    tag, defaults, is_array = _get_layout(cls)
+    if cls in _PLAIN_TYPES:
+        return value
+    tag, defaults, nested, is_array = _get_layout(cls)
     if defaults and is_array:
-        items = [getattr(value, name) for name in defaults]
-        for default in reversed(defaults.values()):
-            if items[-1] != default:
-                break
-            items.pop()
-        return [*tag.values(), *[item if type(item) in _PLAIN_TYPES else to_json(item) for item in items]]
+        names = [*defaults]
+        while names and getattr(value, names[-1]) == defaults[names[-1]]:
+            names.pop()
+        items = [to_json(getattr(value, name)) if name in nested else getattr(value, name) for name in names]
+        return [*tag.values(), *items]
     if defaults:
         fields = tag.copy()
         for name, default in defaults.items():
             if (item := getattr(value, name)) != default:
-                fields[name] = item if type(item) in _PLAIN_TYPES else to_json(item)
+                fields[name] = to_json(item) if name in nested else item
         return fields
-    if isinstance(value, str):
-        return value
-    if isinstance(value, list | tuple):
-        return [item if type(item) in _PLAIN_TYPES else to_json(item) for item in value]
-    if not isinstance(value, Mapping):
-        return table_values.to_json(value)
-    table = {str(key): item if type(item) in _PLAIN_TYPES else to_json(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [*map(to_json, value)]
+    if not isinstance(value, (dict, Mapping)):
+        return value if isinstance(value, str) else table_values.to_json(value)
+    table = {str(key): to_json(item) for key, item in value.items()}
     return {"$table": table.popitem()} if _is_escaped(table) else table
 
 
@@ -98,17 +106,17 @@ def decode(data: bytes, cls: type[_Value]) -> _Value:
 
 def _check_fields(content: Any, value: Any) -> None:
     """Reject the unknown fields that msgspec has skipped. It has no option for that in a dataclass."""
-    cls: type = type(value)
-    tag, defaults, is_array = _get_layout(cls)
     if content is value:
         return
+    cls: type = type(value)
+    tag, defaults, nested, is_array = _get_layout(cls)
     if defaults:
         names = [*tag, *defaults]
         if is_array:
             content = dict(zip([*names, f"number {len(names)}"], content, strict=False))
         if unknown := content.keys() - names:
             raise ValueError(f"{cls.__name__} has no field {min(unknown)}")
-        for name in content.keys() - tag.keys():
+        for name in content.keys() & nested:
             _check_fields(content[name], getattr(value, name))
     elif isinstance(value, list | tuple):
         for pair in zip(content, value, strict=True):
