@@ -86,20 +86,6 @@ def compile_all() -> None:
         temporary.replace(target)
 
 
-def untranslated_messages(language: str) -> list[str]:
-    """Return the source strings whose translation in ``language`` is missing or fuzzy."""
-    catalog = read_catalog(language)
-    untranslated = []
-    for message in extract_messages():
-        if not message.id:
-            continue
-        entry = catalog.get(message.id, context=message.context)
-        texts = [] if entry is None else [entry.string] if isinstance(entry.string, str) else entry.string
-        if entry is None or entry.fuzzy or not texts or not all(texts):
-            untranslated.append(message.id if isinstance(message.id, str) else message.id[0])
-    return sorted(untranslated)
-
-
 def _source_texts() -> Iterator[tuple[str, str]]:
     # The package build compiles the catalogs in an environment without Django.
     from django.utils.translation.template import templatize

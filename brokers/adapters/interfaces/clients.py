@@ -12,7 +12,6 @@ from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
 from brokers.embedded.engine.control.rows import ConnectionState as ConnectionState
-from brokers.embedded.engine.control.rows import ConsumerActivity as ConsumerActivity
 from brokers.embedded.engine.control.traffic_rows import Publisher
 
 

@@ -11,10 +11,24 @@ from mqconsole import translations
 PLACEHOLDER = re.compile(r"%\(\w+\)[sd]|\{\w+\}|<[^>]+>")
 
 
+def untranslated_messages(language: str) -> list[str]:
+    """Return the source strings whose translation in ``language`` is missing or fuzzy."""
+    catalog = translations.read_catalog(language)
+    untranslated = []
+    for message in translations.extract_messages():
+        if not message.id:
+            continue
+        entry = catalog.get(message.id, context=message.context)
+        texts = [] if entry is None else [entry.string] if isinstance(entry.string, str) else entry.string
+        if entry is None or entry.fuzzy or not texts or not all(texts):
+            untranslated.append(message.id if isinstance(message.id, str) else message.id[0])
+    return sorted(untranslated)
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("language", translations.LANGUAGES)
 def test_no_translations_are_missing(language: str) -> None:
-    assert translations.untranslated_messages(language) == []
+    assert untranslated_messages(language) == []
 
 
 @pytest.mark.parametrize("language", translations.LANGUAGES)

@@ -37,8 +37,7 @@ from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, Que
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.messages import EXPIRES_AT_HEADER
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
-from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
-from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADERS
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER, DEDUPLICATION_HEADERS
 from brokers.embedded.engine.core.queue.forwarding import StoredCopies
 from brokers.embedded.engine.core.queue.priorities import PRIORITY_FLAG
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers

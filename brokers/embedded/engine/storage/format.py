@@ -71,9 +71,6 @@ BATCH: Final = 7
 TRUNCATE: Final = 8
 END: Final = 9
 DAMAGED: Final = 10
-TYPES: Final = frozenset(
-    (ENTRY, HARD_STATE, SNAPSHOT, REMOVED, REPAIRED, LIST, BATCH, TRUNCATE, END, DAMAGED)
-)
 
 SNAPSHOT_DISCARDS_LOG: Final = 1
 """Snapshot flag: it was installed over a log that lacked its last entry, so all later entries are discarded."""

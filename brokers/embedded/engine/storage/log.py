@@ -225,12 +225,6 @@ class Log:
         """
         return read_snapshot(self._catalog, group)
 
-    def image(self, group: int) -> GroupImage | None:
-        """Return the group's persistent Raft state (term, vote, snapshot, log range), or None if it is unknown."""
-        with self._catalog.lock:
-            state = self._catalog.groups.get(group)
-        return None if state is None else build_image(self._catalog, state)
-
     def release(self, group: int, keep_from: int) -> None:
         """Release the entries of ``group`` below ``keep_from``, which a snapshot must cover.
 

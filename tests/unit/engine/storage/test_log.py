@@ -96,7 +96,6 @@ def test_latest_hard_state_and_snapshot_survive_a_restart(reopen):
     assert log.images[4].hard == HardState(4, 2, 9)
     assert log.images[4].snapshot == snapshot
     assert log.log.snapshot(4) == snapshot
-    assert log.log.image(4) == log.images[4]
     assert log.images[4][3:5] == (2, 3)
     with pytest.raises(LookupError, match="no snapshot of group 5"):
         log.log.snapshot(5)

@@ -15,7 +15,6 @@ Other faults in the log, in consensus or in the metadata do not belong to one qu
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection
 from types import TracebackType
@@ -30,8 +29,6 @@ MAX_FAULT_LENGTH = 300
 """Fault descriptions are truncated to this many characters."""
 NODE_ERRORS = (StorageError, OSError, MemoryError)
 """The exceptions that stop the node even if they occur in the work for one queue."""
-
-_log = logging.getLogger(__name__)
 
 
 def report_queue_fault(group: int, error: Exception, on_fault: Callable[[int, Exception], None]) -> None:
