@@ -12,13 +12,12 @@ from brokers.adapters.amqp.client import SENDER_ROUTING_HEADERS, strip_foreign_u
 from brokers.embedded.engine.control.republishing import ROUTING_HEADERS as ROUTING_HEADERS
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
-from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as HEADER
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER as DEDUPLICATION_HEADER
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop, join_texts
 
 Alteration = Literal["amqp10", "user_id", "routing_headers"]
 
-DEDUPLICATION_HEADER: Final = HEADER
 INSPECTION_TIMEOUT_S: Final = 4.0
 """The time limit for reading the selected messages to preview an operation.
 

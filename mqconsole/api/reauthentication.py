@@ -10,9 +10,8 @@ from ninja import Router
 from pydantic import Field, SecretStr, field_validator
 
 from mqconsole.accounts.models import ApiToken
+from mqconsole.accounts.reauthentication import MAX_PASSWORD_LENGTH
 from mqconsole.api.base import ApiError, ApiRequest, BearerToken, RequestSchema, ResponseSchema
-
-MAX_PASSWORD_LENGTH: Final = 4096
 
 router: Final = Router(tags=["Authentication"])
 

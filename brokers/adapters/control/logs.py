@@ -5,7 +5,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from brokers.adapters.control.calls import ControlCalls
 from brokers.embedded.engine.control import api
@@ -16,12 +15,11 @@ from brokers.embedded.engine.control.archive_rows import ArchiveState as Archive
 from brokers.embedded.engine.control.archive_rows import LoggedQueue as LoggedQueue
 from brokers.embedded.engine.control.archive_rows import TopologySnapshot
 from brokers.embedded.engine.core.queue.following import MAX_FULL_LOG_ENTRIES as MAX_FULL_LOG_ENTRIES
+from brokers.embedded.engine.core.queue.following import MAX_LOG_FRACTION as MAX_LOG_FRACTION
 from brokers.embedded.engine.core.queue.following import LogHead as LogHead
 from brokers.embedded.engine.core.queue.following import ReadPosition as ReadPosition
 from brokers.embedded.engine.core.queue.following import split_entries
-
-METADATA_GROUP: Final = 0
-"""The Raft group of the definitions."""
+from brokers.embedded.engine.core.raft.records import METADATA_GROUP as METADATA_GROUP
 
 
 @dataclass(frozen=True, slots=True)

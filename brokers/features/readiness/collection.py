@@ -11,6 +11,7 @@ from django.db import connection
 from django.db.models import Q, QuerySet
 from django.utils import timezone
 
+from brokers.adapters.control.logs import MAX_LOG_FRACTION
 from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
@@ -37,8 +38,6 @@ from brokers.models import Backup, Cluster, Operation
 from brokers.text.translatable import gettext as _
 
 MAX_SCANNED_OPERATIONS: Final = 200
-MAX_LOG_FRACTION: Final = 0.25
-"""A node shortens the history if its log uses more than this fraction of the available space."""
 State = Operation.State
 
 

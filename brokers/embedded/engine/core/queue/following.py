@@ -19,6 +19,8 @@ from brokers.embedded.engine.core.queue.term_history import TermHistory
 
 MAX_FULL_LOG_ENTRIES: Final = 4096
 """A log up to this length is read from its first entry. A longer one starts with a base snapshot."""
+MAX_LOG_FRACTION: Final = 0.25
+"""Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MAX_HOPS: Final = 2
 """A cut follows a message through this many successive queues that were each deleted before they could be read."""
 

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
 from brokers.embedded.engine.core.metadata.snapshot import dump_in_parts
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.pacing import STEP_S
+from brokers.embedded.engine.core.queue.following import MAX_LOG_FRACTION
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.replication import Replication
@@ -35,8 +36,6 @@ LOW_DISK_SNAPSHOT_DELAY_S = 1.0
 """The delay during a disk alarm. A snapshot frees the space of settled messages."""
 RETAIN_UNREAD_S = 600.0
 """Retention period of unread entries after the last call of the archiver or a standby."""
-MAX_LOG_FRACTION = 0.25
-"""Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MIN_FREE_FRACTION = 0.1
 """Nothing is retained if the free space is below this fraction of the available space."""
 INDEX_MEMORY_FRACTION = 1 / 8
