@@ -112,6 +112,7 @@ class AlertWriter:
         for alert in self._outdated_texts:
             self._set_changed_fields(alert, text=descriptions.stored_text(alert))
         self._assign_causes()
+        self._refire_untolerated_outages()
         self._record_firings()
         self._save()
 
@@ -295,6 +296,26 @@ class AlertWriter:
             if (None if cause is None else cause.pk or 0) != alert.cause_id:
                 self._set(alert, cause=cause)
 
+    def _refire_untolerated_outages(self) -> None:
+        """Fire a flapping node's alert again if an unreported relapse has just caused a critical alert.
+
+        The effect sends no notification, so it must not wait until the relapse is due.
+        """
+        cause_pks = {
+            alert.cause_id
+            for alert in self._open_alerts.values()
+            if alert.cause_id and id(alert) in self._fired and alert.severity == Severity.CRITICAL
+        }
+        for alert in self._open_alerts.values():
+            if (
+                alert.pk in cause_pks
+                and is_tolerated(alert.rule)
+                and alert.relapsed
+                and not alert.changes.filter(at__gte=alert.relapsed).exists()
+            ):
+                self._set(alert, refired=self._now)
+                self._refire(alert)
+
     def _record_firings(self) -> None:
         """Record an ``AlertChange`` for each alert that just fired or is no longer suppressed."""
         suppressions: list[Suppression] = [
@@ -318,9 +339,8 @@ class AlertWriter:
                 can_wait = can_delay_notification(_lifecycle_of(alert), self._now.timestamp())
                 if can_wait and alert.pk not in urgent_cause_pks:
                     continue
-                has_just_fired = should_notify = (
-                    True  # Even if it is recovering: a delay must not discard it.
-                )
+                # Even if it is recovering: a delay must not discard it.
+                has_just_fired = should_notify = True
             if not (has_just_fired or (should_notify and not alert.notified)):
                 continue
             if should_notify:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Final
 
 from tests.console.alerts.catalog.entry import URGENT_S, Entry, Expected
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases
 from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import queue as make_queue
 
 Script = Callable[[FakeCluster, int], None]
 THREE_OUTAGES: Final = (range(30), range(50, 80), range(100, 130))
@@ -21,13 +22,18 @@ def outages(*periods: range) -> Script:
     return script
 
 
-def node_down(period: range) -> Script:
+def node_down(period: Container[int]) -> Script:
     def script(fake: FakeCluster, at: int) -> None:
         fake.nodes[3] = replace(fake.nodes[3], state="down" if at in period else "running")
         for queue in list(fake.queues.values()) if at in period else ():
             fake.put(replace(queue, replicas=(*queue.replicas[:2], replace(queue.replicas[2], role="down"))))
 
     return script
+
+
+def lose_leader_in_fourth_outage(fake: FakeCluster, at: int) -> None:
+    fake.put(make_queue("work") if at < 170 else make_queue("work", leader=None, state="electing"))
+    node_down({*range(25), *range(50, 95), *range(120, 145), *range(170, 1000)})(fake, at)
 
 
 def unreachable(period: range) -> Expected:
@@ -61,6 +67,11 @@ ENTRIES: Final = (
         "long-outage-after-three-outages", "The cluster fails again after three short outages.", "Constructed",
         [*map(unreachable, (*THREE_OUTAGES, range(160, 1000)))], (), outages(*THREE_OUTAGES, range(160, 1000)),
         end_s=220, step_s=10,
+    ),
+    Entry(
+        "no-leader-after-three-outages", "The fourth outage of a node leaves a queue without a leader.",
+        "Constructed", [replace(NODE_DOWN, at_s=at_s) for at_s in (0, 50, 120, 170)], (),
+        lose_leader_in_fourth_outage, end_s=230, step_s=10, brokers=("embedded",),
     ),
     Entry(
         "consumers-gone-after-slow", "Consumers that are too slow later disconnect.", "Constructed",
