@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from itertools import chain
+from itertools import chain, pairwise
 from statistics import linear_regression
 from typing import Final
 
@@ -18,6 +18,8 @@ from monitoring.timeseries.metric import PERCENTILE_METRICS
 
 NEVER: Final = math.inf
 """The forecast time for a metric whose current trend never reaches the limit."""
+MIN_RECOVERIES: Final = 2
+"""A single recovery of free disk space can be the end of an earlier incident, so it is not yet a pattern."""
 MIN_TREND_POINTS: Final = 3
 """The minimum number of samples needed to fit a trend line."""
 MIN_WINDOW_COVERAGE: Final = 0.5
@@ -189,11 +191,17 @@ def measure(rule: Rule, points: Points, now: float, limit: float | None = None) 
     if samples[-1][1] == limit or (samples[0][1] - limit) * (level - limit) < 0:
         return 0.0
     forecast_s = _seconds_until(level, slope, limit)
-    if rule.metric != "disk_free":
+    if rule.metric != "disk_free" or _is_recurring_level(samples):
         return forecast_s
     # A disk can fill before the trend of the window shows it. The last sample covers only a part of its interval.
     recent_s = _seconds_until(samples[-1][1], fit_trend(samples[-3:-1], now)[0], limit)
     return min(forecast_s, recent_s) if recent_s < rule.window else forecast_s
+
+
+def _is_recurring_level(samples: list[tuple[float, float]]) -> bool:
+    """Return True if the metric has repeatedly risen from its current level, as when logs are truncated."""
+    level = samples[-1][1]
+    return sum(before <= level < after for (_, before), (_, after) in pairwise(samples)) >= MIN_RECOVERIES
 
 
 def find_trend_start(rule: Rule, points: Points, now: float) -> float | None:

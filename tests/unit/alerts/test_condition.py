@@ -107,6 +107,17 @@ def test_forecast_stays_zero_after_the_limit_is_crossed() -> None:
     assert measure(FORECAST, line(-10.0, 5_000, window=600), NOW, 6_000) == 0.0
 
 
+@pytest.mark.parametrize(("period_min", "is_filling"), [(10, False), (25, False), (50, True)])
+def test_disk_forecast_ignores_a_decline_that_repeatedly_recovers(period_min: int, is_filling: bool) -> None:
+    hourly = rule("f", "node", "disk_free", kind="forecast", comparison="below", threshold=3600, window=3600)
+    minutes = range(-59, 1)
+    # The disk loses 300 MB per minute for 8 minutes, and then the space is released. It is now in minute 6.
+    free = [12e9 - 3e8 * (phase if (phase := (minute + 6) % period_min) <= 8 else 0) for minute in minutes]
+    forecast_s = measure(hourly, Points([NOW + 60 * minute for minute in minutes], free), NOW, 2e9)
+    assert forecast_s is not None
+    assert (forecast_s < 3600) == is_filling
+
+
 def test_disk_forecast_uses_node_disk_limit() -> None:
     values = {"disk_free": 100.0, "disk_left_share": 0.8}
     assert forecast_limit(FORECAST, values) == pytest.approx(20.0)
