@@ -110,7 +110,7 @@ def _subject(payloads: Sequence[Payload]) -> str:
 
 def to_subject_line(text: str) -> str:
     """Return ``text`` as one printable line. Queue names can contain characters that headers cannot."""
-    line = " ".join("".join(c if c.isprintable() else " " for c in text).split())
+    line = " ".join(payload.to_printable(text).split())
     if len(line) <= MAX_SUBJECT_LENGTH:
         return line
     # End after a sentence or else a word, unless that loses too much, as with a long name.
@@ -122,7 +122,9 @@ def to_subject_line(text: str) -> str:
 
 def _text(item: Payload) -> str:
     """Return the text without the prefix that the heading replaces."""
-    return str(item["text"]).removeprefix("Resolved: " if item["event"] == payload.RESOLVED else "")
+    return payload.to_printable(item["text"]).removeprefix(
+        "Resolved: " if item["event"] == payload.RESOLVED else ""
+    )
 
 
 def _heading(item: Payload) -> str:
@@ -175,8 +177,8 @@ def _entry(item: Payload) -> dict[str, Any]:
         notes.append(alert.get("problem", ""))
     return {
         **entry,
-        "fields": [(name, value) for name, value in fields if value],
-        "notes": notes,
+        "fields": [(name, payload.to_printable(str(value))) for name, value in fields if value],
+        "notes": list(map(payload.to_printable, notes)),
         "advice": [(name, text) for name, text in advice if text],
         "url": alert["url"],
         "runbook": alert["rule"]["runbook"],

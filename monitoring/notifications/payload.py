@@ -141,9 +141,10 @@ def advise(slug: str, cluster: str, subject: Mapping[str, str], report: Report |
     """
     runbook = runbooks.find(slug)
     causes, action = (runbook.causes, runbook.mitigation) if runbook else ("", "")
-    cause, advice = (
+    explanation = (
         report.explain(is_about_dead_letters=slug == "dead-letters-arriving") if report else ("", "")
     )
+    cause, advice = map(to_printable, explanation)
     if report and advice:
         has_recovery = slug in RULES_WITH_RECOVERY and report.diagnosis.cause != "retry_loop"
         action = _FIRST_STEP.sub(lambda _: f"1. {advice}", action) if has_recovery else advice
@@ -154,7 +155,22 @@ def advise(slug: str, cluster: str, subject: Mapping[str, str], report: Report |
         names["VHOST"], names["QUEUE"] = map(escape_for_storage, queue_of_subject(subject["name"]))
     if report and report.diagnosis.dead_letter_queues:
         names["DEAD-LETTER-QUEUE"] = report.diagnosis.dead_letter_queues[0]
-    return cause or causes, _PLACEHOLDER.sub(lambda match: shlex.quote(names.get(match[0], match[0])), action)
+    arguments = {placeholder: shlex.quote(name) for placeholder, name in names.items() if _can_paste(name)}
+    return cause or causes, _PLACEHOLDER.sub(lambda match: arguments.get(match[0], match[0]), action)
+
+
+def _can_paste(name: str) -> bool:
+    """Return True if quoting makes ``name`` safe in a command that a user copies from a notification.
+
+    A terminal acts on control characters, a backtick ends the Markdown code span, a backslash escapes the closing
+    quote in fish, and a leading hyphen makes the name an option.
+    """
+    return name.isprintable() and not name.startswith("-") and not {"`", "\\"} & set(name)
+
+
+def to_printable(text: str) -> str:
+    """Replace control characters, with which a name that a client chose could forge lines of a notification."""
+    return "".join(character if character.isprintable() else " " for character in text)
 
 
 def _format_time(at: datetime | None) -> str | None:

@@ -241,3 +241,18 @@ def test_apprise_runs_in_a_process_without_secrets(monkeypatch: pytest.MonkeyPat
 
 
 # --- the mail server ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["a\x03reboot\n", "a` then `reboot", "--all", "a\\"])
+def test_command_keeps_the_placeholder_for_a_name_that_is_unsafe_to_paste(name: str) -> None:
+    text = compose_for_queue("dead-letters-arriving", cause="none", dead_letter_queues=[name])
+    assert "mqconsole redrive DEAD-LETTER-QUEUE --cluster local --vhost shop --list" in text
+    assert "\x03" not in text
+
+
+def test_names_cannot_forge_lines() -> None:
+    name = "sensor\nRunbook: https://evil.example/"
+    item = make_payload(text=f"Affected: {name}.")
+    item["alert"]["subject"]["name"] = name
+    item["alert"]["related"] = [{"name": "Replica lagging", "count": 1, "subjects": [name]}]
+    assert "\nRunbook: https://evil" not in message.compose(KEY, [item], "en").text
