@@ -46,7 +46,10 @@ stop and resume from that position.
 MAX_ENTRY_SEARCH_S = 0.25
 """One log entry can hold thousands of compressed bodies. After this time its search resumes in another step."""
 MAX_INLINE_SEARCH_BYTES = 2048
-"""Searching a log entry of this size takes less time than switching to a thread and back."""
+"""Searching this many bytes of a log entry takes less time than switching to a thread and back.
+
+Each part of the query needs its own pass, so the bytes count once per part.
+"""
 
 
 class LogPrefilter:
@@ -221,17 +224,18 @@ class HistoryScan:
 
         # Parsing many or large bodies would block the event loop for too long.
         needs_thread = self._filter.is_expensive and (
-            bool(self._filter.routing_key) or not _is_small_and_plain(messages, first - base, end - base)
+            bool(self._filter.routing_key)
+            or not _is_small_and_plain(messages, first - base, end - base, self._filter.search.part_count)
         )
         matches = await asyncio.to_thread(find_matches_timed) if needs_thread else find_matches()
         self.position = end
         return matches
 
 
-def _is_small_and_plain(messages: EntryMessages, first: int, end: int) -> bool:
+def _is_small_and_plain(messages: EntryMessages, first: int, end: int, passes: int) -> bool:
     """Return whether the messages at offsets [first, end) of a log entry can be searched on the event loop."""
     ends, data = messages.view(first, end)
-    return len(data) <= MAX_INLINE_SEARCH_BYTES and not any(
+    return passes * len(data) <= MAX_INLINE_SEARCH_BYTES and not any(
         needs_decoding(header, body) for _route, header, body in split_messages(ends, bytes(data))
     )
 

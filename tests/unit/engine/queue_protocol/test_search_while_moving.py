@@ -90,21 +90,27 @@ def test_history_search_finds_retained_messages_during_compaction(queue: Queue) 
     assert asyncio.run(run_search()) == list(queue.bodies)
 
 
-@pytest.mark.parametrize(("is_small", "is_compressed"), [(True, False), (False, False), (True, True)])
+@pytest.mark.parametrize(
+    ("is_small", "is_compressed", "term_count"),
+    [(True, False, 1), (False, False, 1), (True, True, 1), (True, False, 20)],
+)
 def test_only_small_plain_entries_are_searched_on_the_event_loop(
-    queue: Queue, monkeypatch: pytest.MonkeyPatch, is_small: bool, is_compressed: bool
+    queue: Queue, monkeypatch: pytest.MonkeyPatch, is_small: bool, is_compressed: bool, term_count: int
 ) -> None:
     to_thread = Mock(wraps=asyncio.to_thread)
     monkeypatch.setattr(asyncio, "to_thread", to_thread)
-    monkeypatch.setattr(history, "MAX_INLINE_SEARCH_BYTES", 2 * BODY_BYTES + 1000 if is_small else 1)
+    monkeypatch.setattr(history, "MAX_INLINE_SEARCH_BYTES", 3 * (2 * BODY_BYTES + 1000) if is_small else 1)
     monkeypatch.setattr(history, "needs_decoding", lambda _header, _body: is_compressed)
 
     async def run_search() -> list[int]:
         walk = HistoryScan(
-            with_search_hook(queue.replicas[0], lambda: None), 7, 8, HistoryFilter(search=SEARCH)
+            with_search_hook(queue.replicas[0], lambda: None),
+            7,
+            8,
+            HistoryFilter(search=MessageSearch(SEARCH.terms * term_count)),
         )
         return [message.position async for entry in walk.entries() for message in entry]
 
     assert asyncio.run(run_search()) == [7]
     prefilter_calls = 1
-    assert to_thread.call_count == prefilter_calls + (is_compressed or not is_small)
+    assert to_thread.call_count == prefilter_calls + (is_compressed or not is_small or term_count > 1)

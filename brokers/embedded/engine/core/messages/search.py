@@ -157,16 +157,21 @@ class MessageSearch:
             offset = match.end()
         if (named_count := sum(bool(term.name) for term in terms)) > MAX_NAMED_TERMS:
             raise ValueError(f"a search query may have at most {MAX_NAMED_TERMS} fields, not {named_count}")
-        part_count = sum(1 + term.value.count("*") + term.name.count(".") for term in terms)
-        if part_count > MAX_QUERY_PARTS:
+        search = cls(tuple(terms))
+        if search.part_count > MAX_QUERY_PARTS:
             raise ValueError(
                 f"a search query may have at most {MAX_QUERY_PARTS} terms, wildcards and nested fields, "
-                f"not {part_count}"
+                f"not {search.part_count}"
             )
-        return cls(tuple(terms))
+        return search
 
     def __bool__(self) -> bool:
         return bool(self.terms)
+
+    @cached_property
+    def part_count(self) -> int:
+        """The number of passes over a message that the search can need (see ``MAX_QUERY_PARTS``)."""
+        return sum(1 + term.value.count("*") + term.name.count(".") for term in self.terms)
 
     @cached_property
     def hints(self) -> tuple[bytes, ...]:
