@@ -31,7 +31,7 @@ _SLUG: Final = re.compile(r"[a-z0-9-]{1,50}")
 _HEADING: Final = re.compile(r"<(/?)h([1-4])>")
 _LINK: Final = re.compile(r'href="([a-z0-9-]+)\.md"')
 _MARKDOWN_LINK: Final = re.compile(r"\[([^]]+)]\([^)]+\)")
-_TABLE: Final = re.compile(r"(<table>.*?</table>)", re.DOTALL)
+_TABLE: Final = re.compile(r"<table>(.*?</table>)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ def to_html(text: str, heading_offset: int = 0) -> SafeString:
     html = _HEADING.sub(lambda m: f"<{m[1]}h{min(6, int(m[2]) + heading_offset)}>", converter.convert(text))
     html = _LINK.sub(lambda m: f'href="{reverse("runbook", args=(m[1],))}"', html)
     html = html.replace("<pre>", '<pre class="code" tabindex="0">')
-    html = _TABLE.sub(r'<div class="scroll">\1</div>', html.replace("<table>", '<table class="table">'))
+    html = _TABLE.sub(r'<div class="scroll" tabindex="0"><table class="table">\1</div>', html)
     return mark_safe(html)  # noqa: S308  the runbooks ship with the console, and raw HTML is escaped
 
 

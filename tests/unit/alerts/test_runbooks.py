@@ -196,3 +196,9 @@ def test_embedded_runbook_headings_are_demoted() -> None:
     assert "<h2>Meaning</h2>" in runbook.html
     assert "<h3>Meaning</h3>" in runbook.embedded_html
     assert "<h2>" not in runbook.embedded_html
+
+
+def test_a_table_scrolls_instead_of_widening_the_page() -> None:
+    html = runbooks.to_html("| Reason | Cause |\n| --- | --- |\n| maxlen | The queue is full. |")
+    assert html.startswith('<div class="scroll" tabindex="0"><table class="table">')
+    assert html.endswith("</table></div>")
