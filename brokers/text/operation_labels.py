@@ -18,7 +18,7 @@ TRANSLATABLE_TARGETS: Final = {
     gettext_noop("the whole cluster"),
 }
 """Operation targets that are fixed phrases rather than resource names, and are therefore translated."""
-COUNT_FORMATTERS: Final = {"queues": plurals.queues, "backups": plurals.backups}
+COUNT_FORMATTERS: Final = {"queue": plurals.queues, "queues": plurals.queues, "backups": plurals.backups}
 """Formatters for targets of the form "<count> <noun>", keyed by the noun."""
 
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 
 import pytest
+from django.utils import translation
 
+from brokers.backup_storage.selection import describe_selection
+from brokers.text.operation_labels import format_target
 from mqconsole import translations
 
 PLACEHOLDER = re.compile(r"%\(\w+\)[sd]|\{\w+\}|<[^>]+>")
@@ -40,3 +43,10 @@ def test_stored_messages_do_not_use_django_gettext() -> None:
     files = (path for path in paths if "views" not in path.relative_to(root).with_suffix("").parts)
     gettext_import = re.compile(r"^from django\.utils\.translation import [^\n]*gettext", re.MULTILINE)
     assert [path.name for path in files if gettext_import.search(path.read_text(encoding="utf-8"))] == []
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_target_of_a_backup_is_translated(count: int) -> None:
+    target = describe_selection([["/", f"queue-{number}"] for number in range(count)])
+    with translation.override("zh-hans"):
+        assert format_target(target) == f"{count} 个队列"
