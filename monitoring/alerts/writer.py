@@ -129,7 +129,8 @@ class AlertWriter:
             finding.is_met,
             self._now.timestamp(),
             rule,
-            is_deleted=finding.is_deleted,
+            # Resolving the alert of a removed node now would discard its delayed notification.
+            is_deleted=finding.is_deleted and not (alert and _is_unreported_repeat(alert)),
             previous_firings=self._previous_firings.get(key, ()),
         )
         if after is None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Final
 
-from tests.console.alerts.catalog.entry import URGENT_S, Entry, Expected
+from tests.console.alerts.catalog.entry import DEADLINE_S, URGENT_S, Entry, Expected
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.cluster import queue as make_queue
@@ -34,6 +34,13 @@ def node_down(period: Container[int]) -> Script:
 def lose_leader_in_fourth_outage(fake: FakeCluster, at: int) -> None:
     fake.put(make_queue("work") if at < 170 else make_queue("work", leader=None, state="electing"))
     node_down({*range(25), *range(50, 95), *range(120, 145), *range(170, 1000)})(fake, at)
+
+
+def remove_node_after_second_outage(fake: FakeCluster, at: int) -> None:
+    if at < 80:
+        node_down({*range(25), *range(60, 80)})(fake, at)
+    else:
+        fake.nodes.pop(3, None)
 
 
 def unreachable(period: range) -> Expected:
@@ -72,6 +79,11 @@ ENTRIES: Final = (
         "no-leader-after-three-outages", "The fourth outage of a node leaves a queue without a leader.",
         "Constructed", [replace(NODE_DOWN, at_s=at_s) for at_s in (0, 50, 120, 170)], (),
         lose_leader_in_fourth_outage, end_s=230, step_s=10, brokers=("embedded",),
+    ),
+    Entry(
+        "node-removed-after-two-outages", "A node is removed while its second notification is delayed.",
+        "Constructed", [NODE_DOWN, replace(NODE_DOWN, at_s=60, within_s=DEADLINE_S)], (),
+        remove_node_after_second_outage, end_s=380, step_s=10, brokers=("embedded",),
     ),
     Entry(
         "consumers-gone-after-slow", "Consumers that are too slow later disconnect.", "Constructed",
