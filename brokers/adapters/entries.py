@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 
-from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD
-from brokers.embedded.engine.control.republishing import readdress
+from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD
+from brokers.embedded.engine.control.republishing import readdress_to_queue
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.messages.blocks import (
     BlockReader,
@@ -27,10 +27,10 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry
 
 __all__ = [
+    "EXPORTED_PAUSE_FIELD",
     "KIND_DATA",
     "KIND_NOOP",
     "MOVE",
-    "PAUSE_FIELD",
     "PUBLISH_KINDS",
     "BlockReader",
     "Entry",
@@ -59,6 +59,6 @@ def readdress_block(block: MessageBlock, queue: str) -> MessageBlock:
     """Return the messages of ``block`` with the name of ``queue`` as their only routing key."""
     messages = []
     for _route, original_header, body in split_messages(block.ends, block.data):
-        route, header = readdress(original_header, queue)
+        route, header = readdress_to_queue(original_header, queue)
         messages.append(b"".join((message_prefix(route, header), route, header, body)))
     return block._replace(ends=list(accumulate(map(len, messages))), data=b"".join(messages))

@@ -63,10 +63,10 @@ def merge(gaps: Iterable[Gap]) -> list[Gap]:
 
 def describe_gaps(gaps: Iterable[Gap]) -> str:
     """Describe a stream's unreadable messages: one sentence per cause, with their number and offsets."""
-    return join_texts(" ", _sentences(merge(gaps)))
+    return join_texts(" ", _describe_each_cause(merge(gaps)))
 
 
-def _sentences(gaps: Sequence[Gap]) -> Iterator[str]:
+def _describe_each_cause(gaps: Sequence[Gap]) -> Iterator[str]:
     for cause, reason in CAUSES.items():
         if selected := [gap for gap in gaps if gap.cause == cause]:
             ranges = [

@@ -112,7 +112,7 @@ class Broker(Section):
     """Delivery acknowledgement timeout in milliseconds; 0 disables it"""
     MQ_DEFAULT_QUEUE_TYPE = Variable(choice("classic", "quorum", "stream"), "classic")
     """[Default queue type](queues.md#set-a-default-queue-type) of the virtual hosts that have none"""
-    # A broken link is detected after 2 s, and a relay needs time to replace it. The default leaves time to close
+    # A lost peer connection is detected after 2 s, and a relay takes more time. The default leaves time to close
     # all connections within 10 s of a partition.
     MQ_ISOLATION_TIMEOUT = Variable(integer(3), 9)
     """Seconds [without a majority](partitions.md) after which a node closes its client connections"""

@@ -168,7 +168,7 @@ def _loop(body: Matcher) -> Matcher:
         return ((starts & members) + members) ^ members | starts
 
     def advance(starts: Positions, text: Text, visited: Visited) -> Positions:
-        # An earlier call has passed its positions to the rest of the expression, so they need not be returned.
+        # Skip the positions that an earlier call returned: the rest of the expression has already tried them.
         earlier: Positions = visited.get(key, 0)
         reached = earlier
         while starts := starts & ~reached:

@@ -16,7 +16,7 @@ class Scope:
 
     @property
     def is_whole_cluster(self) -> bool:
-        """Whether the scope covers the cluster itself and everything in it."""
+        """True if the scope covers the cluster itself and everything in it."""
         return (EVERYTHING, EVERYTHING) in self.patterns
 
     def includes_vhost(self, vhost: str) -> bool:

@@ -225,7 +225,7 @@ def queue_url(context: template.Context, queue: Queue) -> str:
 def page_query(context: template.Context, **changes: object) -> str:
     """Return the page's query string with ``changes`` applied, for sort and pagination links."""
     page = context.get("page")
-    if page is None:  # not a live page
+    if page is None:  # Only a live page has query state to preserve.
         return "?" + urlencode({name: value for name, value in changes.items() if value is not None})
     query: str = page.query_with(**changes)
     return query

@@ -81,7 +81,7 @@ class Text(str):
 
     @property
     def _is_unformatted(self) -> bool:
-        """Whether this is a message whose placeholders have not been filled in."""
+        """True if this is a message whose placeholders have not been filled in."""
         return isinstance(self.source, dict) and not {"with", "fields"} & self.source.keys()
 
 

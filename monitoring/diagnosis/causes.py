@@ -134,7 +134,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     diagnosis = Diagnosis(
         cause,
         at,
-        is_fault=_judge(cause, queue, active, history),
+        is_fault=_needs_operator(cause, queue, active, history),
         is_retried=history.is_retried,
         discard_reason=next(iter(queue.losses or queue.discarded), None),
         # The expiry in a delay queue is intended, however frequent it is.
@@ -169,7 +169,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     return diagnosis
 
 
-def _judge(cause: Cause, queue: Queue, active: Sequence[Consumer], history: History) -> bool | None:
+def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], history: History) -> bool | None:
     """Return whether ``cause`` needs an operator if it lasts, or None if the evidence does not decide that."""
     if queue.losses or queue.holds_unroutable:
         return True

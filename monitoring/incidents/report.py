@@ -105,9 +105,13 @@ class IncidentReport:
         self._marks: list[tuple[Sequence[str], Annotation]] = []
         self._counts: dict[str, Counter[QueueKey]] = defaultdict(Counter)
         if end - start > MAX_RANGE_S:
-            self._limit(_("The time range was shortened to its last {time}."), time=duration(MAX_RANGE_S))
+            self._add_limitation(
+                _("The time range was shortened to its last {time}."), time=duration(MAX_RANGE_S)
+            )
         if self.start < time.time() - (retention_s := retention_period("events").total_seconds()):
-            self._limit(_("Events and resolved alerts are deleted after {time}."), time=duration(retention_s))
+            self._add_limitation(
+                _("Events and resolved alerts are deleted after {time}."), time=duration(retention_s)
+            )
         self._check_gaps()
         self.tables: list[Table] = []
         for permission, build_table in (
@@ -119,14 +123,16 @@ class IncidentReport:
             scoped = Cluster.objects.accessible_to(cluster.principal, permission, cluster.slug)
             self.tables += map(build_table, scoped)
             if not (scoped and scoped[0].scope.is_whole_cluster and cluster.scope.is_whole_cluster):
-                self._limit(_("The report contains only the queues and records that its author may see."))
+                self._add_limitation(
+                    _("The report contains only the queues and records that its author may see.")
+                )
         if alert is not None and alert.subject_kind in ("node", "console") and cluster.scope.is_whole_cluster:
             self._load_metrics(Subject(alert.subject_kind, alert.subject), ())
         self.tables.insert(0, self._queues())
         if cluster.scope.is_whole_cluster:
             self._load_metrics(CLUSTER, CLUSTER_CHARTS)
 
-    def _limit(self, text: str, **values: str) -> None:
+    def _add_limitation(self, text: str, **values: str) -> None:
         if (limitation := text.format(**values)) not in self.limitations:
             self.limitations.append(limitation)
 
@@ -140,7 +146,7 @@ class IncidentReport:
             if not is_known and since < time.time() - WRITE_DELAY_S:
                 gaps.append(format_range(since, until))
         if gaps:
-            self._limit(
+            self._add_limitation(
                 _(
                     "Metrics are missing or incomplete for {ranges}. The cluster was unreachable, no collector "
                     "was running, or the data has expired. Alerts and events may be missing too."
@@ -170,7 +176,7 @@ class IncidentReport:
             text = (get_language() == "en" and alert.fired_text) or describe(alert, as_fired=True)
             if cluster.scope.is_whole_cluster and (related := list_related(alert)):
                 text += " " + _("Related alerts: %s.") % describe_related(related)
-            self._mark(alert, [alert.subject], text, "alert", TONES[alert.severity])
+            self._add_chart_marker(alert, [alert.subject], text, "alert", TONES[alert.severity])
             resolved = format_time(alert.resolved) if alert.resolved else _("still firing")
             handler = ": ".join(str(part) for part in (alert.acknowledged_by, alert.note) if part) or UNKNOWN
             rows.append((text, _label(alert.severity), format_time(alert.fired), resolved, handler))
@@ -186,13 +192,15 @@ class IncidentReport:
             not cluster.scope.is_whole_cluster
             and cluster.operations.filter(in_range).count() > MAX_SCANNED_OPERATIONS
         ):
-            self._limit(_("Older operations may be missing. Select a shorter time range."))
+            self._add_limitation(_("Older operations may be missing. Select a shorter time range."))
         ranked = operations.annotate(is_automatic=Q(created_by=None)).order_by("is_automatic", "created")
         rows = []
         for operation in sorted(ranked[:MAX_ROWS], key=time_of):
             queues = {resource.queue for _name, resource in requirements_of(operation) if resource.queue}
             self._counts["operations"].update(queues)
-            self._mark(operation, [subject_of_queue(*key) for key in queues], operation.title, "operation")
+            self._add_chart_marker(
+                operation, [subject_of_queue(*key) for key in queues], operation.title, "operation"
+            )
             # Parameters, plans, steps, errors and results can quote messages or search terms, so none is shown.
             rows.append(
                 (
@@ -270,11 +278,13 @@ class IncidentReport:
             text = _(
                 "{section}: only {count} of {total} are listed. Select a shorter time range to see others."
             )
-            self._limit(text, section=title, count=number(len(rows)), total=number(total))
+            self._add_limitation(text, section=title, count=number(len(rows)), total=number(total))
             note = f"{note} {self.limitations[-1]}".strip()
         return Table(title, headings, rows, note if rows else _("None recorded in this time range."))
 
-    def _mark(self, entry: TimelineEntry, subjects: list[str], text: str, page: str, tone: str = "") -> None:
+    def _add_chart_marker(
+        self, entry: TimelineEntry, subjects: list[str], text: str, page: str, tone: str = ""
+    ) -> None:
         """Add a marker to the charts of ``subjects`` and of the cluster."""
         if (at := time_of(entry).timestamp()) >= self.start:
             url = reverse(page, args=(self.cluster.slug, entry.pk))

@@ -126,7 +126,7 @@ class Rule(models.Model):
 
     @property
     def needs_history(self) -> bool:
-        """Whether the rule needs a time series rather than only the latest value."""
+        """True if the rule needs a time series rather than only the latest value."""
         return self.kind in (self.Kind.RATE, self.Kind.FORECAST)
 
     @property

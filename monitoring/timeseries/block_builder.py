@@ -79,7 +79,7 @@ class BlockBuilder:
 
     @property
     def has_changes(self) -> bool:
-        """Whether any value has changed since the start."""
+        """True if any value has changed since the start."""
         return bool(self._columns)
 
     def grid(self, end: int) -> Grid:

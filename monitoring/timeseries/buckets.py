@@ -61,7 +61,7 @@ class Buckets:
                 at = begin + slot * step
                 if at >= high:
                     break
-                self._spread(means[slot], worst[slot], max(low, at), min(high, at + step))
+                self._add_to_overlapping_buckets(means[slot], worst[slot], max(low, at), min(high, at + step))
             return
         at = low
         while at < high:
@@ -84,7 +84,7 @@ class Buckets:
         if math.isnan(value) or low >= high:
             return
         if not self._is_age or value <= 0:
-            self._spread(value, value, low, high)
+            self._add_to_overlapping_buckets(value, value, low, high)
             return
         while low < high:
             until = min(high, self.start + ((low - self.start) // self.width + 1) * self.width)
@@ -93,7 +93,7 @@ class Buckets:
             self._add((low - self.start) // self.width, (first + last) / 2 * (until - low), until - low, last)
             low = until
 
-    def _spread(self, value: float, extreme: float, low: int, high: int) -> None:
+    def _add_to_overlapping_buckets(self, value: float, extreme: float, low: int, high: int) -> None:
         if math.isnan(value):
             return
         while low < high:

@@ -27,7 +27,7 @@ class Columns:
         self._names: list[str] = []
         self._columns: dict[str, array[float]] = {}
         self.has_new_names = True
-        """Whether subjects were added or removed since the last ``pack_names`` call."""
+        """True if subjects were added or removed since the last ``pack_names`` call."""
 
     def put(self, name: str, values: Mapping[str, float]) -> None:
         """Replace all values of the subject ``name``."""

@@ -41,7 +41,7 @@ class Metric:
 
     @property
     def is_approximate(self) -> bool:
-        """Whether the metric is a measurement, not a count, so that a precision of 1/2,000 is enough."""
+        """True if the metric is a measurement, not a count, so that a precision of 1/2,000 is enough."""
         return self.unit in ("messages/s", "bytes/s", "count/s", "ms", "share", "seconds")
 
 

@@ -153,8 +153,8 @@ def test_readdressed_messages_lose_their_other_routing_keys(cluster: Cluster) ->
         channel.confirm_delivery()
         channel.basic_publish("", "addressed", b"", pika.BasicProperties(headers={"CC": ["payroll"]}))
     target: dict[str, Any] = {"to_queue": "readdressed", "is_readdressed": True}
-    call(cluster, "replay_start", "addressed", id="readdress", first=0, end=1, **target)
-    assert redrive_all(cluster, "addressed", run="readdress", **target) == 1
+    call(cluster, "replay_start", "addressed", id="readdress_to_queue", first=0, end=1, **target)
+    assert redrive_all(cluster, "addressed", run="readdress_to_queue", **target) == 1
     cluster.wait_for(lambda: cluster.queue("readdressed")["messages"] == 2, "both messages have arrived")
     rows = call(cluster, "browse", "readdressed")["messages"]
     assert [(row["routing_key"], "CC" in row["headers"]) for row in rows] == [("readdressed", False)] * 2

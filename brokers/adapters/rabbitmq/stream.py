@@ -66,7 +66,7 @@ MAX_END_PROBES: Final = 64
 
 
 class SkippedOffsets(Enum):
-    """Whether the stream offsets that AMQP 0-9-1 skips are offset tracking entries or may hold messages.
+    """Classifies the stream offsets that AMQP 0-9-1 skips: offset tracking entries, or possibly messages.
 
     It is used only if the stream protocol is unavailable.
     """

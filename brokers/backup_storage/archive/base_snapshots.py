@@ -51,7 +51,7 @@ class BaseSnapshotJob:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the job has stopped writing, successfully or not."""
+        """True if the job has stopped writing, successfully or not."""
         return self.task is not None and self.task.done()
 
     def record_checksum(self, index: int, checksum: int) -> None:

@@ -164,7 +164,7 @@ class IntegrityScan:
         if number < head.first or not head.round:
             return []
         loaded = self._load_segment(number)
-        if loaded is None or not self._is_linked(loaded[0]):
+        if loaded is None or not self._continues_hash_chain(loaded[0]):
             self._report(number, segment_path(number), self._last_round_time_before(number))
             return []
         segment, carry = loaded
@@ -187,7 +187,7 @@ class IntegrityScan:
                     files += [(file, round_.moment) for file in self._files_of(segment, base)]
         return extents + [_Extent(file.path, 0, file.size, file.sha256, moment) for file, moment in files]
 
-    def _is_linked(self, segment: ArchiveSegment) -> bool:
+    def _continues_hash_chain(self, segment: ArchiveSegment) -> bool:
         """Return whether the next segment continues this one. That is false if this file is an outdated version."""
         if segment.number == self._manifest.head.segment:
             return segment.head.chain == self._manifest.head.chain

@@ -121,7 +121,7 @@ class Application:
                 case formation.Promise(plan):
                     self._save(replace(self._state, promise=plan))
                 case formation.CreateCluster(plan):
-                    self._found(plan)
+                    self._create_cluster(plan)
                     return
                 case formation.Join(addresses):
                     if await self._join(addresses[attempt % len(addresses)]):
@@ -134,7 +134,7 @@ class Application:
                 case _:
                     assert_never(action)
 
-    def _found(self, plan: Plan) -> None:
+    def _create_cluster(self, plan: Plan) -> None:
         nodes: list[NodeConfig] = []
         for node_id, founder in enumerate(plan.founders, 1):
             name = name_for_host(founder.host, node_id, [node.name for node in nodes])
@@ -178,16 +178,16 @@ class Application:
             stored = parse_answer(json.loads(path.read_bytes())) if path.exists() else None
         except (OSError, ValueError, ControlError) as error:
             raise ConfigError(f"{path} cannot be read: {error}; delete it") from error
-        if isinstance(stored, EmptyMachine) and stored.machine == self._machine():
+        if isinstance(stored, EmptyMachine) and stored.machine == self._as_applicant():
             self._state = replace(stored, settings=self._discovery.settings)
         else:
             self._renew_key()
 
     def _renew_key(self) -> None:
         machine_keys.install(self._folder, machine_keys.generate())
-        self._save(EmptyMachine(self._machine(), self._discovery.settings))
+        self._save(EmptyMachine(self._as_applicant(), self._discovery.settings))
 
-    def _machine(self) -> Applicant:
+    def _as_applicant(self) -> Applicant:
         node = self._node
         return Applicant(
             node.host, machine_keys.certificate(self._folder), node.amqp, node.peer, node.management

@@ -149,7 +149,7 @@ class _Machine:
         self._supervisor.report(reason)
         await self._supervisor.stop_requested.wait()
 
-    def _discovery(self, node: NodeConfig) -> Discovery:
+    def _create_discovery(self, node: NodeConfig) -> Discovery:
         return Discovery(self._peers, self._secret, self._host, node.peer)
 
     async def _prepare(self) -> ClusterConfig:
@@ -163,7 +163,7 @@ class _Machine:
                     f"with MQ_PEERS, a machine runs one node, not {layout.nodes}; unset MQ_NODES"
                 )
             node = NodeConfig.from_amqp_port(layout.amqp_port or DEFAULT_AMQP_PORT, 1, "the node", self._host)
-            await Application(self._home, node, self._discovery(node), self._supervisor.report).run()
+            await Application(self._home, node, self._create_discovery(node), self._supervisor.report).run()
         remove_applicant_files(self._home / "cluster")
         return ClusterConfig.ensure(self._home, layout.nodes, layout.amqp_port, self._host)
 
@@ -173,7 +173,7 @@ class _Machine:
         Move the data aside if this machine was removed from the cluster.
         """
         config.require_local_nodes()
-        discovery = self._discovery(config.local_nodes[0])
+        discovery = self._create_discovery(config.local_nodes[0])
         if config.host not in (self._host, LOOPBACK) and await self._is_other_machine(config, discovery):
             raise ConfigError(
                 f"{config.folder} belongs to {config.host}, which is another machine of the cluster, but this "
@@ -181,7 +181,7 @@ class _Machine:
             )
         # Review before the node starts, because it may have a majority without the cluster: alone, or together
         # with the other nodes that a forced recovery gave up.
-        match await self._review(config, discovery, _member_from_config(config)):
+        match await self._find_membership_problem(config, discovery, _member_from_config(config)):
             case Conflict(is_outsider=True) as conflict:
                 raise _wrong_cluster(config, conflict)
             case Removed() as removal:
@@ -221,7 +221,7 @@ class _Machine:
 
     async def _watch(self, config: ClusterConfig) -> Removed:
         """Poll the peers until they confirm this machine's removal. Raise ConfigError if it must not run."""
-        discovery = self._discovery(config.local_nodes[0])
+        discovery = self._create_discovery(config.local_nodes[0])
         previous: Removed | Duplicate | Conflict | None = None
         skipped = REVIEWS_PER_POLL
         while True:
@@ -232,7 +232,7 @@ class _Machine:
             skipped += 1
             if not me.is_serving or previous is not None or skipped >= REVIEWS_PER_POLL:
                 skipped = 0
-                verdict = await self._review(config, discovery, me)
+                verdict = await self._find_membership_problem(config, discovery, me)
                 match verdict:
                     case Removed():
                         return verdict
@@ -248,7 +248,7 @@ class _Machine:
                 previous = verdict
             await asyncio.sleep(REVIEW_INTERVAL_S)
 
-    async def _review(
+    async def _find_membership_problem(
         self, config: ClusterConfig, discovery: Discovery, me: Member
     ) -> Removed | Duplicate | Conflict | None:
         # Read again: nodes can be added to this machine while it runs.

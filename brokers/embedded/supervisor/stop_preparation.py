@@ -48,13 +48,15 @@ def assess_stop(snapshot: Mapping[str, Any], stopping: Set[str]) -> Assessment:
         return Assessment(skip_reason="the cluster has no majority")
     if all(_is_leaving(node) or node.state == "down" for node in others):
         return Assessment(skip_reason="all nodes are stopping")
-    own_turn = min(_turn(node) for node in nodes if node.name in stopping) if names & stopping else None
+    own_turn = (
+        min(_stop_order_key(node) for node in nodes if node.name in stopping) if names & stopping else None
+    )
     available = {
         node.name
         for node in others
         # ``catching_up`` also covers the replicas of delayed exchanges, which the snapshot does not list.
         if node.running and not (node.announced_shutdown or node.repairing or node.catching_up)
-        if own_turn is None or node.stop_requested_at is None or _turn(node) > own_turn
+        if own_turn is None or node.stop_requested_at is None or _stop_order_key(node) > own_turn
     }
     critical = []
     if _must_wait(names, snapshot["metadata"]["voters"], available, stopping):
@@ -74,7 +76,7 @@ def _is_leaving(node: Node) -> bool:
     return bool(node.announced_shutdown) or node.stop_requested_at is not None
 
 
-def _turn(node: Node) -> tuple[float, int]:
+def _stop_order_key(node: Node) -> tuple[float, int]:
     """Return the sort key of a node among those that are about to stop: the earliest request goes first."""
     return node.stop_requested_at or float("inf"), node.id
 

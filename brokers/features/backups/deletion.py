@@ -47,11 +47,13 @@ def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, month
     newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
     complete = [backup for backup in newest_first if not (backup.partial or backup.problem or backup.damage)]
     limits = (last, daily, weekly, monthly)
-    retained = {id(backup) for group in (newest_first, complete) for backup in _retained(group, *limits)}
+    retained = {
+        id(backup) for group in (newest_first, complete) for backup in _select_retained(group, *limits)
+    }
     return [backup for backup in newest_first if id(backup) not in retained]
 
 
-def _retained(
+def _select_retained(
     newest_first: Sequence[Backup], last: int, daily: int, weekly: int, monthly: int
 ) -> Iterator[Backup]:
     """Yield the ``last`` backups, the newest verified one, and the newest of each recent day, week and month.

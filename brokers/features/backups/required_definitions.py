@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from brokers.adapters.definition_items import Definitions, Item, Row, extract_policies, items_of
-from brokers.adapters.entries import PAUSE_FIELD
+from brokers.adapters.entries import EXPORTED_PAUSE_FIELD
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import Queue, QueueKey
 from brokers.backup_storage.manifest import SavedQueue
@@ -40,9 +40,9 @@ def destinations(saved: Definitions, queues: Sequence[SavedQueue], renaming: Ren
     items += [item for item in items_of(saved, "bindings") if (item["vhost"], item["source"]) in delayed]
     items = [renaming.item(item) for item in items]
     pauses = {
-        (row["vhost"], row["name"]): {PAUSE_FIELD: row[PAUSE_FIELD]}
+        (row["vhost"], row["name"]): {EXPORTED_PAUSE_FIELD: row[EXPORTED_PAUSE_FIELD]}
         for row in saved.get("queues", ())
-        if PAUSE_FIELD in row
+        if EXPORTED_PAUSE_FIELD in row
     }
     for key, arguments in saved_arguments(saved, queues).items():
         vhost, name, *_ = renaming.target(key)

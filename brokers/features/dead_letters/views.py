@@ -356,7 +356,9 @@ class RedriveView(DeadLetterOperationView):
         body = self._edited_body(form, row, properties)
         if body is None:
             # Compared as JSON, because in Python 1, 1.0 and True are equal.
-            if row is not None and _canonical(properties) == _canonical(_editable_properties(row)):
+            if row is not None and _to_canonical_json(properties) == _to_canonical_json(
+                _editable_properties(row)
+            ):
                 return None
             return {"payload": None, "payload_encoding": "string", "properties": properties}
         if body.isascii() and b"\0" not in body:  # PostgreSQL cannot store NUL in JSON
@@ -446,7 +448,7 @@ def _editable_body(row: Message) -> EditableBody | None:
     return None if row["truncated"] else EditableBody.decode(body_of(row), encoding_of(row["properties"]))
 
 
-def _canonical(properties: dict[str, Any]) -> str:
+def _to_canonical_json(properties: dict[str, Any]) -> str:
     return json.dumps(properties, sort_keys=True)
 
 

@@ -22,7 +22,7 @@ from brokers.features.moves.shovels import (
     MoveProgress,
     MoveQueueParameters,
     QueueShovel,
-    ShovelLink,
+    ShovelBridge,
     track_outage,
 )
 from brokers.framework.operations.base import Step
@@ -58,12 +58,12 @@ def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queu
     return [queue] if (queue := cluster.find_queue(vhost, names[0])) else []
 
 
-def lossy_publishers(link: ShovelLink) -> Sequence[Endpoint]:
+def lossy_publishers(link: ShovelBridge) -> Sequence[Endpoint]:
     return link.source.shovels().lossy_publishers(link.source_vhost)
 
 
 def describe_transfers(
-    link: ShovelLink,
+    link: ShovelBridge,
     params: MoveParameters,
     pairs: Sequence[tuple[Queue, Queue]],
     new_policies: Sequence[PolicyRow] = (),
@@ -128,7 +128,7 @@ class MoveRun:
     The risk of message loss is checked at every poll. A queue at risk stops moving, and the others continue.
     """
 
-    def __init__(self, link: ShovelLink, params: MoveParameters, cursor: Mapping[str, Any]) -> None:
+    def __init__(self, link: ShovelBridge, params: MoveParameters, cursor: Mapping[str, Any]) -> None:
         self._link, self._params = link, params
         self._shovels = {
             name: QueueShovel(link, name, "" if isinstance(params, MoveQueueParameters) else f"-{number}")
@@ -344,7 +344,7 @@ def _moved_queues(cluster: Cluster, vhost: str, result: Mapping[str, Any]) -> di
 
 
 def count_moved_messages(
-    link: ShovelLink, params: MoveParameters, result: Mapping[str, Any]
+    link: ShovelBridge, params: MoveParameters, result: Mapping[str, Any]
 ) -> Iterator[CountComparison]:
     """Compare the growth of each destination with the number of messages that its shovel transferred."""
     sources = _moved_queues(link.source, link.source_vhost, result)
@@ -369,7 +369,7 @@ def count_moved_messages(
         yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
 
 
-def describe_incomplete_moves(link: ShovelLink, result: Mapping[str, Any]) -> Iterator[str]:
+def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each queue that did not move completely."""
     for name, reason in result["failed"].items():
         yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}

@@ -76,7 +76,7 @@ class MoveQueueParameters(MoveParameters, QueueParameters):
     )
 
 
-class ShovelLink:
+class ShovelBridge:
     """Connects virtual hosts in two clusters for shovels.
 
     The shovels run in one cluster and authenticate to the other as a temporary user. The names of all
@@ -210,7 +210,7 @@ class QueueShovel:
     messages. Otherwise RabbitMQ would confirm and drop them as unroutable.
     """
 
-    def __init__(self, link: ShovelLink, queue: str, suffix: str = "") -> None:
+    def __init__(self, link: ShovelBridge, queue: str, suffix: str = "") -> None:
         self._link = link
         self.queue = queue
         self.name = link.name + suffix

@@ -123,7 +123,9 @@ class _Failure:
             name for name, place in self.facts.nodes.items() if name != self.node and self.spares(place)
         }
         outcomes = [self._group_outcome(group, count, spared) for group, count in groups.items()]
-        return _worst(outcomes)._replace(unprotected_queues=sum(item.unprotected_queues for item in outcomes))
+        return _worst_outcome(outcomes)._replace(
+            unprotected_queues=sum(item.unprotected_queues for item in outcomes)
+        )
 
     def _group_outcome(self, group: _Group, queue_count: int, spared: set[str]) -> _Outcome:
         survivors, is_purge = len(group.online & spared), self.scenario == "purge"
@@ -153,7 +155,7 @@ def assess(facts: Facts) -> list[Answer]:
             healthy = {replica.node for replica in queue.replicas if replica.role in ("leader", "follower")}
             copies = (copy for copy in facts.copies if copy.queues is None or queue.key in copy.queues)
             groups[_Group(voters, online & healthy, tuple(copies), queue.type != "stream")] += 1
-    return [_answer(facts, scenario, groups) for scenario in get_args(Scenario)]
+    return [_assess_scenario(facts, scenario, groups) for scenario in get_args(Scenario)]
 
 
 def rank_fixes(answers: Sequence[Answer]) -> list[tuple[Finding, list[Scenario]]]:
@@ -165,7 +167,7 @@ def rank_fixes(answers: Sequence[Answer]) -> list[tuple[Finding, list[Scenario]]
     return sorted(scenarios.items(), key=lambda item: (get_args(Impact).index(item[0].impact), -len(item[1])))
 
 
-def _answer(facts: Facts, scenario: Scenario, groups: Counter[_Group]) -> Answer:
+def _assess_scenario(facts: Facts, scenario: Scenario, groups: Counter[_Group]) -> Answer:
     if facts.error or not facts.nodes:
         text = _("The state of the cluster is unknown: %s") % facts.error
         return Answer(scenario, "unknown", (Finding(text, "nodes"),))
@@ -174,8 +176,8 @@ def _answer(facts: Facts, scenario: Scenario, groups: Counter[_Group]) -> Answer
         return Answer(scenario, "unknown", (Finding(text, "standby"),))
     origins = [("", facts.console)] if scenario == "purge" else facts.nodes.items()
     failures = [_Failure(facts, scenario, node, place) for node, place in origins]
-    worst = _worst([failure.outcome(groups) for failure in failures])
-    best = _worst([replace(failure, is_optimistic=True).outcome(groups) for failure in failures])
+    worst = _worst_outcome([failure.outcome(groups) for failure in failures])
+    best = _worst_outcome([replace(failure, is_optimistic=True).outcome(groups) for failure in failures])
     console = _Failure(facts, scenario, "", facts.database if facts.database.machine else facts.console)
     evidence = facts.evidence.get(worst.method)
     if worst.method == "failover" and scenario != "process" and evidence and evidence.has_passed:
@@ -210,7 +212,7 @@ def _answer(facts: Facts, scenario: Scenario, groups: Counter[_Group]) -> Answer
     )
 
 
-def _worst(outcomes: list[_Outcome]) -> _Outcome:
+def _worst_outcome(outcomes: list[_Outcome]) -> _Outcome:
     serving, methods, losses, queue_counts = zip(*outcomes, strict=True)
     return _Outcome(all(serving), max(methods, key=get_args(Method).index), max(losses), max(queue_counts))
 

@@ -99,7 +99,7 @@ class Graph:
 
     @property
     def has_trace(self) -> bool:
-        """Whether the route of a message is highlighted."""
+        """True if the route of a message is highlighted."""
         return any(edge.is_traversed for edge in self.edges)
 
     @property

@@ -41,7 +41,7 @@ class LeaderDistribution:
 
     @property
     def has_fixed_leaders(self) -> bool:
-        """Whether some leaderships cannot be transferred."""
+        """True if some leaderships cannot be transferred."""
         return any(load.leads > load.movable for load in self.node_loads)
 
 

@@ -409,7 +409,7 @@ class State:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether the cluster is reachable and a majority of its nodes is running."""
+        """True if the cluster is reachable and a majority of its nodes is running."""
         nodes = len(self.nodes)
         return self.connection_error is None and nodes > 0 and 2 * self.running_nodes() > nodes
 

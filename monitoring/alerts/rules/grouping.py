@@ -128,7 +128,7 @@ def find_causes(members: Sequence[GroupMember], now: float) -> dict[int, int]:
         for cause in (*causes[None], *causes.get(member.subject, ())) if member.cleared is None else ():
             root = roots.get(cause.key, cause)
             if (
-                _explains(cause, member)
+                _is_cause_of(cause, member)
                 and _is_present(cause, member, now)
                 and _is_present(root, member, now)
             ):
@@ -158,7 +158,7 @@ def _is_present(cause: GroupMember, effect: GroupMember, now: float) -> bool:
     return is_aftermath and not is_new and abs(now - cause.cleared) < CAUSE_GRACE_S
 
 
-def _explains(cause: GroupMember, effect: GroupMember) -> bool:
+def _is_cause_of(cause: GroupMember, effect: GroupMember) -> bool:
     effects = _EFFECTS[cause.subject_kind, cause.symptom]
     is_same_subject = (effect.subject_kind, effect.subject) == (cause.subject_kind, cause.subject)
     return effect.severity <= cause.severity and (

@@ -54,7 +54,7 @@ class AlertLifecycle:
 
     @property
     def is_firing(self) -> bool:
-        """Whether the alert is firing or acknowledged."""
+        """True if the alert is firing or acknowledged."""
         return self.state in ("firing", "acknowledged")
 
 

@@ -52,7 +52,7 @@ class AlertPage(AlertsTab):
 
     @property
     def _is_open(self) -> bool:
-        """Whether the alert is unresolved, in which case its chart keeps updating."""
+        """True if the alert is unresolved, in which case its chart keeps updating."""
         return self.alert is not None and self.alert.resolved is None
 
     def context(self, state: State) -> dict[str, Any]:

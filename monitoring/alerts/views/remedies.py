@@ -34,9 +34,9 @@ _FAIL_OVER: Final = _RemedyLink(_("Fail over…"), "failover", takes_subject=Tru
 _RESUME: Final = _RemedyLink(_("Resume…"), "queue-resume", takes_subject=True, is_operation=True)
 _LEADERLESS: Final = _RemedyLink(_("Queues without a leader"), "replicas", query="?show=leaderless")
 _NODES: Final = _RemedyLink(_("Nodes"), "nodes")
-_SPREAD: Final = _RemedyLink(_("Spread replicas…"), "spread-replicas", is_operation=True)
+_SPREAD_REPLICAS: Final = _RemedyLink(_("Spread replicas…"), "spread-replicas", is_operation=True)
 _BACKUPS: Final = _RemedyLink(_("Backups"), "backups")
-_LARGEST: Final = _RemedyLink(_("Largest queues"), "queues", query="?sort=-messages")
+_LARGEST_QUEUES: Final = _RemedyLink(_("Largest queues"), "queues", query="?sort=-messages")
 _LINKS: Final = _RemedyLink(_("Shovels and federation"), "links")
 _POLICIES: Final = _RemedyLink(_("Policies"), "policies")
 _LAG: Final = _RemedyLink(_("Lag"), "lag")
@@ -52,7 +52,7 @@ _LINKS_BY_RULE: Final = {
         _RemedyLink(_("Replicas…"), "replica-choice", takes_subject=True, is_operation=True),
         _RemedyLink(_("Queues with problems"), "replicas", query="?show=degraded"),
     ),
-    "single-point-of-failure": (_NODES, _SPREAD),
+    "single-point-of-failure": (_NODES, _SPREAD_REPLICAS),
     "queue-backlog": (_QUEUE, _CONSUMERS),
     "queue-growing": (_QUEUE,),
     "queue-without-consumers": (_QUEUE, _CONSUMERS),
@@ -83,10 +83,10 @@ _LINKS_BY_RULE: Final = {
     ),
     "authentication-failures": (_NODES,),
     **dict.fromkeys(("queue-expired", "queue-leak"), (_RemedyLink(_("Queues"), "queues"),)),
-    "publishers-blocked": (_NODES, _LARGEST),
-    "memory-watermark": (_NODE, _LARGEST),
-    "disk-watermark": (_NODE, _LARGEST),
-    "disk-full-forecast": (_NODE, _LARGEST),
+    "publishers-blocked": (_NODES, _LARGEST_QUEUES),
+    "memory-watermark": (_NODE, _LARGEST_QUEUES),
+    "disk-watermark": (_NODE, _LARGEST_QUEUES),
+    "disk-full-forecast": (_NODE, _LARGEST_QUEUES),
     "queue-limit-forecast": (
         _QUEUE,
         _CONSUMERS,

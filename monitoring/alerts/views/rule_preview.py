@@ -44,7 +44,7 @@ class Preview:
 
     @property
     def has_short_history(self) -> bool:
-        """Whether less than a day of history is available."""
+        """True if less than a day of history is available."""
         return self.history_s is not None and self.history_s < MIN_HISTORY_RATIO * DAY_S
 
 

@@ -35,7 +35,7 @@ class SvgChart:
 
     @property
     def empty(self) -> bool:
-        """Whether the time range has no data."""
+        """True if the time range has no data."""
         return not any(curve.path for curve in self.curves)
 
 

@@ -11,7 +11,7 @@ from django.core.exceptions import PermissionDenied
 from django.test import Client
 
 from brokers.adapters.interfaces.tails import Tail, TailBatch
-from brokers.features.messages.tail_session import MAX_SESSIONS, MAX_SESSIONS_PER_USER, SessionSlots
+from brokers.features.messages.tail_reader import MAX_LIVE_TAILS, MAX_LIVE_TAILS_PER_USER, TailSlots
 from brokers.framework.live.page import Renderer
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster
@@ -63,10 +63,10 @@ def test_only_an_operator_starts_a_tail_that_binds_a_queue(
 
 
 def test_one_user_cannot_take_all_tails() -> None:
-    slots = SessionSlots()
-    assert [slots.acquire(0) for _ in range(MAX_SESSIONS)].count("") == MAX_SESSIONS_PER_USER
-    others = [slots.acquire(user_id) for user_id in range(1, MAX_SESSIONS + 1)]
-    assert others.count("") == MAX_SESSIONS - MAX_SESSIONS_PER_USER
+    slots = TailSlots()
+    assert [slots.acquire(0) for _ in range(MAX_LIVE_TAILS)].count("") == MAX_LIVE_TAILS_PER_USER
+    others = [slots.acquire(user_id) for user_id in range(1, MAX_LIVE_TAILS + 1)]
+    assert others.count("") == MAX_LIVE_TAILS - MAX_LIVE_TAILS_PER_USER
     slots.release(0)
     assert slots.acquire(0) == ""
 

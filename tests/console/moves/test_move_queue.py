@@ -468,6 +468,6 @@ def test_temporary_password_is_stable_across_versions(
     params = move_shovels.MoveParameters.load(
         {"vhost": "/", "to_cluster": "shop", "to_vhost": "/", "move": "abc", "runs_in_destination": True}
     )
-    link = move_shovels.ShovelLink(fake, target, params)
+    link = move_shovels.ShovelBridge(fake, target, params)
     password = "514ebe89b6f96d778991823aab0d2a2436df110a647682676c1ab95e49e734a0"
     assert link.uris() == (f"amqp://mqconsole-move-abc:{password}@mq1:5672/%2F",)

@@ -109,12 +109,12 @@ def standby_does_not_defer_settlements() -> None:
     """Needs ``--workload sites``."""
     from brokers.embedded.engine.core.queue.state import QueueState
 
-    original = QueueState._replicate
+    original = QueueState._apply_replicated
 
     def replicate(state: QueueState, index: int, entry: Any) -> None:
         original(state, index, entry._replace(release_through=entry.cursor.index, defer_until=0))
 
-    patch_attributes(QueueState, {"_replicate": replicate})
+    patch_attributes(QueueState, {"_apply_replicated": replicate})
 
 
 @bug

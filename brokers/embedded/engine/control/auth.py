@@ -97,7 +97,7 @@ class ServerHandshake:
 
     def is_invited(self, line: bytes) -> bool:
         """Return whether the client's answer claims an invitation or the join secret. Raises ``ControlError``."""
-        return self._lookup_secret(_hello(decode(line))) is not None
+        return self._lookup_secret(_parse_hello(decode(line))) is not None
 
     def receive(self, line: bytes) -> bytes:
         """Verify the client's proof, and return the line with the server's proof.
@@ -111,7 +111,7 @@ class ServerHandshake:
         message = decode(line)
         check_version(message)
         _check_role([message.get("role")], self._role)
-        nonce, proof, hello = _nonce(message), _proof(message), _hello(message)
+        nonce, proof, hello = _nonce(message), _parse_proof(message), _parse_hello(message)
         transcript = _transcript(self._challenge.nonce, nonce, self._challenge.hello, hello)
         invitation_secret = self._lookup_secret(hello)
         for secret in [invitation_secret] if invitation_secret else self._keyring:
@@ -156,10 +156,10 @@ class ClientHandshake:
         """
         message = decode(line)
         if "error" in message:
-            raise _rejection(message["error"])
+            raise _decode_rejection(message["error"])
         check_version(message)
         _check_role(message.get("roles"), self._role)
-        nonce, self.server_hello = _nonce(message), _hello(message)
+        nonce, self.server_hello = _nonce(message), _parse_hello(message)
         transcript = _transcript(nonce, self._nonce, self.server_hello, self._hello)
         self._expected = _mac(self.secret, f"{self._role} server", transcript)
         return encode(
@@ -176,9 +176,9 @@ class ClientHandshake:
         """Verify the server's HMAC. Raise ``ControlError`` if it is invalid or the server rejected this client."""
         message = decode(line)
         if "error" in message:
-            raise _rejection(message["error"])
+            raise _decode_rejection(message["error"])
         check_version(message)
-        if not self._expected or not hmac.compare_digest(_proof(message), self._expected):
+        if not self._expected or not hmac.compare_digest(_parse_proof(message), self._expected):
             raise auth_failed(
                 "the server does not know this cluster's secret; check that the port belongs to this cluster"
             )
@@ -209,7 +209,7 @@ async def client_handshake(
     return handshake.server_hello
 
 
-def _rejection(data: object) -> ControlError:
+def _decode_rejection(data: object) -> ControlError:
     """Decode the error of a server that has not authenticated. Its text goes to logs and terminals."""
     error = ControlError.from_wire(data)
     return ControlError(error.code, escape_field(error.text))
@@ -246,7 +246,7 @@ def _nonce(message: dict[str, Any]) -> bytes:
     return _parse_hex(message, "nonce", NONCE_BYTES)
 
 
-def _proof(message: dict[str, Any]) -> bytes:
+def _parse_proof(message: dict[str, Any]) -> bytes:
     return _parse_hex(message, "proof", hashlib.sha256().digest_size)
 
 
@@ -261,7 +261,7 @@ def _parse_hex(message: dict[str, Any], key: str, size: int) -> bytes:
     return value
 
 
-def _hello(message: dict[str, Any]) -> dict[str, Any]:
+def _parse_hello(message: dict[str, Any]) -> dict[str, Any]:
     hello = message.get("hello", {})
     if not isinstance(hello, dict):
         raise auth_failed(f"the handshake's 'hello' must be an object, not {hello!r:.80}")

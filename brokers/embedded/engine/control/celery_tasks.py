@@ -50,9 +50,9 @@ class CeleryTask:
 def task_name(headers: Mapping[str, object], body: bytes) -> str:
     """Return the name of the task in a message with an uncompressed ``body``, or "" if it is not a task."""
     if _is_task(headers):
-        return _text(headers["task"])
+        return _escape_text(headers["task"])
     members = _protocol_1_members(body.decode(errors="replace")) if b'"task"' in body else {}
-    return _text(members.get("task"))
+    return _escape_text(members.get("task"))
 
 
 def parse_task(headers: Mapping[str, object], body: str) -> CeleryTask | None:
@@ -60,13 +60,13 @@ def parse_task(headers: Mapping[str, object], body: str) -> CeleryTask | None:
     if _is_task(headers):
         # A publisher overrides these two headers to hide sensitive arguments, so they take precedence.
         args, kwargs = (
-            _text(headers.get(name), MAX_ARGUMENT_CHARS) or None for name in ("argsrepr", "kwargsrepr")
+            _escape_text(headers.get(name), MAX_ARGUMENT_CHARS) or None for name in ("argsrepr", "kwargsrepr")
         )
         if args is None and kwargs is None:
             args, kwargs = _protocol_2_arguments(body)
-        return _task(2, headers, args, kwargs)
+        return _build_task(2, headers, args, kwargs)
     if members := _protocol_1_members(body):
-        return _task(1, members, _as_json(members.get("args")), _as_json(members.get("kwargs")))
+        return _build_task(1, members, _as_json(members.get("args")), _as_json(members.get("kwargs")))
     return None
 
 
@@ -74,19 +74,21 @@ def _is_task(fields: Mapping[str, object]) -> bool:
     return all(isinstance(value := fields.get(name), str) and value for name in ("task", "id"))
 
 
-def _task(protocol: int, fields: Mapping[str, object], args: str | None, kwargs: str | None) -> CeleryTask:
+def _build_task(
+    protocol: int, fields: Mapping[str, object], args: str | None, kwargs: str | None
+) -> CeleryTask:
     retries = fields.get("retries")
     return CeleryTask(
         protocol,
-        _text(fields["task"]),
-        _text(fields["id"]),
+        _escape_text(fields["task"]),
+        _escape_text(fields["id"]),
         args,
         kwargs,
-        _time(fields.get("eta")),
-        _time(fields.get("expires")),
+        _parse_time(fields.get("eta")),
+        _parse_time(fields.get("expires")),
         retries if type(retries) is int and 0 <= retries < 1 << 32 else None,
-        _text(fields.get("parent_id")),
-        _text(fields.get("origin")),
+        _escape_text(fields.get("parent_id")),
+        _escape_text(fields.get("origin")),
     )
 
 
@@ -124,16 +126,16 @@ def _as_json(value: object) -> str | None:
     if not isinstance(value, list | dict):
         return None
     try:
-        return _text(json.dumps(value, ensure_ascii=False), MAX_ARGUMENT_CHARS)
+        return _escape_text(json.dumps(value, ensure_ascii=False), MAX_ARGUMENT_CHARS)
     except RecursionError:
         return None
 
 
-def _text(value: object, max_chars: int = MAX_NAME_CHARS) -> str:
+def _escape_text(value: object, max_chars: int = MAX_NAME_CHARS) -> str:
     return escape_field(value, max_chars) if isinstance(value, str) else ""
 
 
-def _time(value: object) -> datetime | None:
+def _parse_time(value: object) -> datetime | None:
     if not isinstance(value, str):
         return None
     try:

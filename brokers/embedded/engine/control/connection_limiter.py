@@ -122,26 +122,26 @@ class ConnectionLimiter:
         self.add_pending(admission)
         self.open_count += 1
         if len(self._pending[admission.source]) > self._max_per_source:
-            self._displace(admission.source)
+            self._close_oldest_of(admission.source)
         elif self.pending_count > self._max_pending or self.open_count > self._max_open:
-            self._displace(next(iter(self._sources_by_count[max(self._sources_by_count)])))
+            self._close_oldest_of(next(iter(self._sources_by_count[max(self._sources_by_count)])))
         return admission
 
     def add_pending(self, admission: Admission) -> None:
         from_source = self._pending.setdefault(admission.source, OrderedDict())
         from_source[admission] = None
         self.pending_count += 1
-        self._reindex(admission.source, len(from_source) - 1, len(from_source))
+        self._update_source_count(admission.source, len(from_source) - 1, len(from_source))
 
     def remove_pending(self, admission: Admission) -> None:
         from_source = self._pending[admission.source]
         del from_source[admission]
         self.pending_count -= 1
-        self._reindex(admission.source, len(from_source) + 1, len(from_source))
+        self._update_source_count(admission.source, len(from_source) + 1, len(from_source))
         if not from_source:
             del self._pending[admission.source]
 
-    def _reindex(self, source: str, before: int, after: int) -> None:
+    def _update_source_count(self, source: str, before: int, after: int) -> None:
         if before:
             del self._sources_by_count[before][source]
             if not self._sources_by_count[before]:
@@ -149,7 +149,7 @@ class ConnectionLimiter:
         if after:
             self._sources_by_count.setdefault(after, OrderedDict())[source] = None
 
-    def _displace(self, source: str) -> None:
+    def _close_oldest_of(self, source: str) -> None:
         unauthenticated_log.warning(
             "Too many unauthenticated %s connections: closing the oldest of the %d from %s",
             *(self._name, len(self._pending[source]), source),

@@ -83,8 +83,8 @@ def cause_from_headers(headers: Mapping[str, object], key: str, body: bytes) -> 
     return Cause(
         death.reason if death is not None else "",
         death.queue if death is not None else "",
-        _normalize(details["routing_key"]),
-        _normalize(details["exception"]),
+        _mask_variable_parts(details["routing_key"]),
+        _mask_variable_parts(details["exception"]),
         TASK_SHAPE if task else body_shape(body),
         task,
     )
@@ -108,7 +108,7 @@ def cause_details(headers: Mapping[str, object], key: str) -> dict[str, str]:
     death = last_death(headers)
     return {
         "routing_key": _sanitize(death.routing_key if death is not None else key),
-        "exception": _sanitize(_exception(headers)),
+        "exception": _sanitize(_find_exception_text(headers)),
     }
 
 
@@ -163,7 +163,7 @@ def body_shape(body: bytes) -> str:
 def _json_shape(value: object) -> str:
     if isinstance(value, dict):
         keys = sorted(value)
-        names = ", ".join(_normalize(key)[:MAX_SHAPE_KEY_CHARS] for key in keys[:MAX_SHAPE_KEYS])
+        names = ", ".join(_mask_variable_parts(key)[:MAX_SHAPE_KEY_CHARS] for key in keys[:MAX_SHAPE_KEYS])
         more = ", …" if len(keys) > MAX_SHAPE_KEYS else ""
         return f"JSON {{{names}{more}}}"
     if isinstance(value, list):
@@ -171,7 +171,7 @@ def _json_shape(value: object) -> str:
     return "JSON"
 
 
-def _exception(headers: Mapping[str, object]) -> str:
+def _find_exception_text(headers: Mapping[str, object]) -> str:
     if (failure := recorded_failure(headers)) is not None and failure.summary:
         return failure.summary
     for name in EXCEPTION_HEADERS:
@@ -185,7 +185,7 @@ def _sanitize(text: str) -> str:
     return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")[: 2 * MAX_TEXT_LENGTH]
 
 
-def _normalize(text: str) -> str:
+def _mask_variable_parts(text: str) -> str:
     return _VARIABLE_PARTS.sub("#", _sanitize(text))[:MAX_TEXT_LENGTH]
 
 
@@ -197,7 +197,7 @@ HISTOGRAM_BUCKETS = 48
 
 def update_exceptions(exceptions: dict[Cause, str], cause: Cause, headers: Mapping[str, object]) -> None:
     """Update the exception text to show for ``cause``, which is exact until two of its messages differ."""
-    text = _sanitize(_exception(headers))[:MAX_TEXT_LENGTH]
+    text = _sanitize(_find_exception_text(headers))[:MAX_TEXT_LENGTH]
     if exceptions.setdefault(cause, text) != text:
         exceptions[cause] = cause.exception
 

@@ -55,12 +55,12 @@ def without_nulls(row: Row) -> dict[str, Any]:
     return {name: value for name, value in row.items() if value is not None}
 
 
-def _table(value: object) -> object:
+def _to_table(value: object) -> object:
     """Convert ``[]``, which is how Erlang exports an empty table, to ``{}``. Return other values unchanged."""
     return {} if value == [] else value
 
 
-def _pairs(value: object) -> object:
+def _to_dict(value: object) -> object:
     """Convert a list of ``[key, value]`` pairs, as ``rabbitmqctl`` exports an operator policy's definition."""
     if isinstance(value, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in value):
         return {str(key): entry for key, entry in value}
@@ -70,16 +70,16 @@ def _pairs(value: object) -> object:
 def _arguments(value: object) -> object:
     if isinstance(value, Mapping) and value.get(QUEUE_TYPE) == UNDEFINED:
         return {name: argument for name, argument in value.items() if name != QUEUE_TYPE}
-    return _table(value)
+    return _to_table(value)
 
 
-def _flag(value: object) -> object:
+def _parse_flag(value: object) -> object:
     """Convert a flag that is written as a string. RabbitMQ accepts that for exchanges, but not for queues."""
     return value == "true" if value in ("true", "false") else value
 
 
 def _flatten_vhost(row: Row) -> Row:
-    metadata = _table(row.get("metadata", {}))
+    metadata = _to_table(row.get("metadata", {}))
     if not isinstance(metadata, Mapping):
         return row
     return without_nulls(metadata) | {name: row[name] for name in VHOST_FIELDS if name in row}
@@ -89,7 +89,7 @@ def _read_parameter(row: Row) -> Row:
     component, value = row.get("component"), row.get("value")
     if component == OPERATOR_POLICY and isinstance(value, Mapping):
         return {**row, "value": Item("policies", value).fields}
-    return {**row, "value": _table(value)} if component == VHOST_LIMITS else row
+    return {**row, "value": _to_table(value)} if component == VHOST_LIMITS else row
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ SECTIONS: Final = {
         reshape=_flatten_vhost,
     ),
     "users": Section(
-        "user '{name}'", ("name",), defaults={"tags": []}, variants={"tags": split_tags, "limits": _table}
+        "user '{name}'", ("name",), defaults={"tags": []}, variants={"tags": split_tags, "limits": _to_table}
     ),
     "permissions": Section("permission of '{user}'", ("vhost", "user")),
     "topic_permissions": Section(
@@ -128,13 +128,18 @@ SECTIONS: Final = {
         "policy '{name}'",
         ("vhost", "name"),
         defaults={"apply-to": "all", "priority": 0},
-        variants={"definition": _pairs},
+        variants={"definition": _to_dict},
     ),
     "exchanges": Section(
         "exchange '{name}'",
         ("vhost", "name"),
         defaults={"type": "direct", "durable": True, "arguments": {}},
-        variants={"arguments": _arguments, "durable": _flag, "auto_delete": _flag, "internal": _flag},
+        variants={
+            "arguments": _arguments,
+            "durable": _parse_flag,
+            "auto_delete": _parse_flag,
+            "internal": _parse_flag,
+        },
     ),
     "queues": Section(
         "queue '{name}'",
@@ -147,7 +152,7 @@ SECTIONS: Final = {
         ("vhost", "source", "destination_type", "destination"),
         optional_key=("routing_key", "arguments"),
         defaults={"routing_key": "", "arguments": {}},
-        variants={"arguments": _table},
+        variants={"arguments": _to_table},
     ),
     # A shovel would declare its missing queues, with other arguments.
     "parameters": Section("{component} '{name}'", ("vhost", "component", "name"), reshape=_read_parameter),

@@ -60,17 +60,17 @@ def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
 
     if text(_MASSTRANSIT) or text("MT-Fault-ExceptionType"):
         # For example rabbitmq://host/vhost/orders?bind=true
-        queue = _name(unquote(text("MT-Fault-InputAddress").partition("?")[0].rpartition("/")[2]))
+        queue = _as_short_string(unquote(text("MT-Fault-InputAddress").partition("?")[0].rpartition("/")[2]))
         exception = text("MT-Fault-ExceptionType"), text(_MASSTRANSIT), text("MT-Fault-StackTrace")
         return Failure("MassTransit", *exception, queue, "", queue)
     kind, message, stack_trace = (
         text(f"NServiceBus.ExceptionInfo.{name}") for name in ("ExceptionType", "Message", "StackTrace")
     )
-    if (queue := _name(text(_NSERVICEBUS))) or kind or message:
+    if (queue := _as_short_string(text(_NSERVICEBUS))) or kind or message:
         return Failure("NServiceBus", kind, message, stack_trace, queue, "", queue)
     message, stack_trace = text("x-exception-message"), text("x-exception-stacktrace")
     if isinstance(headers.get(_SPRING), str) and (message or stack_trace):
-        exchange, key = _name(text(_SPRING)), _name(text("x-original-routingKey"))
+        exchange, key = _as_short_string(text(_SPRING)), _as_short_string(text("x-original-routingKey"))
         # Spring wraps the listener's exception, and x-exception-message is the message of the wrapped one.
         sections = stack_trace.split("\nCaused by: ", 2)[:2]
         classes = [match[0] for match in map(_JAVA_CLASS.match, sections) if match]
@@ -82,6 +82,6 @@ def recorded_failure(headers: Mapping[str, object]) -> Failure | None:
     return None
 
 
-def _name(text: str) -> str:
+def _as_short_string(text: str) -> str:
     """Return ``text`` if it fits an AMQP short string. A redrive uses it as a queue name or routing key."""
     return text if len(text.encode()) <= MAX_QUEUE_NAME_BYTES else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-PAUSE_FIELD: Final = "delivery_pause"
+EXPORTED_PAUSE_FIELD: Final = "delivery_pause"
 """The field of an exported queue that holds an operator's pause, as the parameters of ``pause_queue``."""
 MAX_NAME_CHARACTERS: Final = 200
 """The length to which the name of a message group is truncated."""

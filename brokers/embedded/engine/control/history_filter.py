@@ -31,11 +31,11 @@ class HistoryFilter:
 
     @property
     def is_expensive(self) -> bool:
-        """Whether matching can take more than linear time in the size of a message's routing key and headers."""
+        """True if matching can take more than linear time in the size of a message's routing key and headers."""
         return bool(self.search) or "#." in self.routing_key
 
     @cached_property
-    def _pattern(self) -> TopicTrie[int]:
+    def _routing_key_trie(self) -> TopicTrie[int]:
         trie: TopicTrie[int] = TopicTrie()
         trie.add(self.routing_key, 0)
         return trie
@@ -45,7 +45,7 @@ class HistoryFilter:
 
     def examine(self, route: bytes, header: bytes, body: bytes) -> SearchResult:
         """Apply the filter to one message; see ``MessageSearch.examine``."""
-        if self.routing_key and not self._pattern.match(split_route(route)[1:], WorkBudget()):
+        if self.routing_key and not self._routing_key_trie.match(split_route(route)[1:], WorkBudget()):
             return NO_MATCH
         result = self.search.examine(route, header, body)
         return result if result == NO_MATCH or self._has_headers(header) else NO_MATCH

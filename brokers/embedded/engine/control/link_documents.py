@@ -28,7 +28,7 @@ def link_document(link: LinkRow) -> dict[str, Any]:
     return {key: value for key, value in document.items() if value is not None}
 
 
-def _reason(link: LinkRow) -> str | None:
+def _reason_not_running(link: LinkRow) -> str | None:
     if link.state in ("starting", "running"):
         return None
     return link.error if link.error and link.state != "paused" else link.state
@@ -39,7 +39,7 @@ def _shovel_fields(link: LinkRow) -> dict[str, Any]:
         "name": link.name,
         "type": "dynamic",
         "state": rabbitmq_state(link),
-        "reason": _reason(link),
+        "reason": _reason_not_running(link),
         "blocked_status": link.state if link.state in ("running", "blocked") else None,
         "forwarded": link.forwarded,
         "pending": link.unacked,
@@ -67,5 +67,5 @@ def _federation_fields(link: LinkRow) -> dict[str, Any]:
         "upstream": link.name,
         "uri": link.source.uri,
         "status": rabbitmq_state(link),
-        "error": _reason(link),
+        "error": _reason_not_running(link),
     }

@@ -68,7 +68,7 @@ def add_redrive_headers(
     return rewrite_header(mark_republished(header), marks, DEDUPLICATION_HEADERS | {DUPLICATE_HEADER} | drop)
 
 
-def readdress(header: bytes, queue: str) -> tuple[bytes, bytes]:
+def readdress_to_queue(header: bytes, queue: str) -> tuple[bytes, bytes]:
     """Return the route and the header of a message as if it had been published to ``queue`` alone.
 
     Otherwise ``queue`` would dead-letter it with routing keys that were meant for another exchange.

@@ -322,7 +322,7 @@ class ControlServer:
         next_change: asyncio.Task[dict[str, Any] | None] | None = None
         try:
             while True:
-                next_change = asyncio.ensure_future(_next(changes))
+                next_change = asyncio.ensure_future(_next_change(changes))
                 while not (await asyncio.wait([next_change], timeout=self._keepalive))[0]:
                     check_trusted()
                     await stream.write({"v": VERSION, "id": request_id, "alive": True})
@@ -377,7 +377,7 @@ async def encode_cooperatively(message: dict[str, Any], key: str, content: objec
     return check_line_length(b"".join([*parts, b"\n"])) + data
 
 
-async def _next(changes: AsyncIterator[dict[str, Any]]) -> dict[str, Any] | None:
+async def _next_change(changes: AsyncIterator[dict[str, Any]]) -> dict[str, Any] | None:
     return await anext(changes, None)
 
 

@@ -20,7 +20,7 @@ BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
 VHOST_FACTOR: Final = 16
 """A virtual host may use this multiple of the free capacity, which is 94% of it if the others are idle."""
 SMALL_VHOST_DIVISOR: Final = 6
-"""A virtual host below this part of the largest one keeps its room when the largest one exceeds its share."""
+"""A virtual host smaller than the largest one divided by this keeps its room if the largest exceeds its share."""
 OWNER_FACTOR: Final = 8
 """An owner is over its share above this multiple of its virtual host's room."""
 EVICTION_FACTOR: Final = 32

@@ -154,7 +154,7 @@ def decide(
             f"waiting for a member: the number of {me.machine.host} shows that it was added to a cluster of "
             f"{size}. To found a new cluster with it, list all hosts in MQ_PEERS"
         )
-    plan, obstacle = me.promise, _founding_obstacle(me, size, answers, empty)
+    plan, obstacle = me.promise, _reason_not_to_found(me, size, answers, empty)
     if plan is not None and plan.settings != me.settings:
         return Promise(None)
     if plan is not None and plan.founders[0] != me.machine:
@@ -168,14 +168,16 @@ def decide(
     ]
     founders = tuple(sorted(candidates)[:size])
     if len(founders) < size:
-        reason = f"waiting for a member, or for the first {size} pods; MQ_PEERS leads to {_list(empty)}"
+        reason = (
+            f"waiting for a member, or for the first {size} pods; MQ_PEERS leads to {_join_sorted(empty)}"
+        )
         return Wait(reason) if plan is None else Promise(None)
     if plan is not None:
         if plan.founders != founders:
             return Promise(None)
         missing = [founder.host for founder in founders if empty[founder.host].promise != plan]
         return (
-            Wait(f"waiting for {_list(missing)} to agree to a new cluster")
+            Wait(f"waiting for {_join_sorted(missing)} to agree to a new cluster")
             if missing
             else CreateCluster(plan)
         )
@@ -197,7 +199,7 @@ def _is_scale_up_pod(host: str, size: int) -> bool:
     return pod is not None and int(pod["ordinal"]) > (size if size > 1 else 0)
 
 
-def _founding_obstacle(
+def _reason_not_to_found(
     me: EmptyMachine, size: int, answers: Answers, empty: Mapping[str, EmptyMachine]
 ) -> str:
     """Return the reason why these answers do not permit a new cluster, or an empty string."""
@@ -213,14 +215,14 @@ def _founding_obstacle(
         )
     if silent:
         return (
-            f"waiting for {_list(silent)}: a new cluster is founded only when all peers answer, because a "
+            f"waiting for {_join_sorted(silent)}: a new cluster is founded only when all peers answer, because a "
             "silent peer may hold the data of an existing one"
         )
     for answer in answers.values():
         if isinstance(answer, EmptyMachine) and answer.machine != empty[answer.machine.host].machine:
             return f"two machines are called {answer.machine.host}; give each machine its own MQ_HOST"
     if len(empty) < size:
-        return f"waiting for {size} machines, but MQ_PEERS leads to {len(empty)}: {_list(empty) or 'none'}"
+        return f"waiting for {size} machines, but MQ_PEERS leads to {len(empty)}: {_join_sorted(empty) or 'none'}"
     if me.machine not in [answer.machine for answer in empty.values()]:
         return f"waiting for the peers to found the cluster, because MQ_PEERS does not list {me.machine.host}"
     return ""
@@ -236,7 +238,9 @@ def _await_outcome(plan: Plan, empty: Mapping[str, EmptyMachine]) -> Action:
         return Wait(f"waiting for {coordinator.host} to found the cluster")
     # A coordinator that lost its volume may have committed first, and then any founder may be a member.
     if silent := [founder.host for founder in plan.founders if founder.host not in empty]:
-        return Wait(f"waiting for {_list(silent)}, which may have founded the cluster with this machine")
+        return Wait(
+            f"waiting for {_join_sorted(silent)}, which may have founded the cluster with this machine"
+        )
     return Promise(None)
 
 
@@ -298,7 +302,7 @@ def _explain_missing_majority(member: Member, empty: Mapping[str, Applicant]) ->
             f"waiting for the cluster of {member.host} to have a majority, which is needed to admit a machine"
         )
     return (
-        f"the cluster has lost its majority, because the volumes of {_list(lost)} are empty. Restore one of "
+        f"the cluster has lost its majority, because the volumes of {_join_sorted(lost)} are empty. Restore one of "
         f"them, or accept the loss of data that only they had: on {member.host}, run 'mqconsole cluster "
         f"recover --lost {' '.join(lost)}'. This machine then joins automatically"
     )
@@ -363,12 +367,12 @@ def _hosts_by_cluster(members: Iterable[Member]) -> dict[str, set[str]]:
 
 
 def _describe_conflict(clusters: Mapping[str, Collection[str]]) -> str:
-    groups = "; ".join(f"{_list(hosts)} in cluster {name}" for name, hosts in sorted(clusters.items()))
+    groups = "; ".join(f"{_join_sorted(hosts)} in cluster {name}" for name, hosts in sorted(clusters.items()))
     return (
         f"the volumes belong to different clusters ({groups}). Give the machine with the wrong volume its "
         "own volume or an empty one, or correct MQ_PEERS"
     )
 
 
-def _list(items: Iterable[str]) -> str:
+def _join_sorted(items: Iterable[str]) -> str:
     return ", ".join(sorted(items))

@@ -198,16 +198,16 @@ class TopologyLease:
             now + LEASE_S if v == self._me else max(self._grants.get(v, -inf), self._read_grants.get(v, -inf))
             for v in self.voters
         )
-        self._read_lease_expires_at = max(self._read_lease_expires_at, read_expiries[-self._quorum])
+        self._read_lease_expires_at = max(self._read_lease_expires_at, read_expiries[-self._quorum_size])
         # An entry that was undecided during the lapse may still commit. Clients must not see the state before it.
         if self._expires_at <= now and self._decided_at < self._expires_at:
             return
         own_expiry = self._decided_at + MAX_UNDECIDED_S
         expiries = sorted(own_expiry if v == self._me else self._grants.get(v, -inf) for v in self.voters)
-        self._expires_at = max(self._expires_at, expiries[-self._quorum])
+        self._expires_at = max(self._expires_at, expiries[-self._quorum_size])
 
     @property
-    def _quorum(self) -> int:
+    def _quorum_size(self) -> int:
         return len(self.voters) // 2 + 1
 
     # -- Events ---------------------------------------------------------------------------------------
@@ -440,7 +440,7 @@ class TopologyLease:
             return True  # This node has been removed, and its peers no longer answer.
         reports = [barrier.expiries[voter] for voter in self.voters if voter in barrier.expiries]
         return all(
-            sum(report.get(node, -inf) <= now for report in reports) >= self._quorum
+            sum(report.get(node, -inf) <= now for report in reports) >= self._quorum_size
             for node in members
             if node not in barrier.expiries
         )

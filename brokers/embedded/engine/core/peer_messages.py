@@ -1,4 +1,4 @@
-"""The base class and the encoding of Raft and queue session messages. See decision 0131.
+"""The base class and the encoding of Raft and queue protocol messages. See decision 0131.
 
 A message is a MessagePack array of its type's tag and its fields. A *batch* is an array of messages, and is sent as
 one frame, so the receiver decodes the messages of all groups with one call.

@@ -71,7 +71,7 @@ class Client:
         self._pacer = Pacer()
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")
-        self._owner.evict = self._evict
+        self._owner.evict = self._abort_for_memory
         self._owner.resize(CLIENT_BYTES)
         self.is_awaiting_memory = False
         self.on_abort: Callable[[], None] = lambda: None
@@ -98,7 +98,7 @@ class Client:
         self._silent_s = self._reply_wait_s = 0.0
         self._tasks: list[asyncio.Task[None]] = []
         # Only the tasks refer to the streams, so that ``abort`` frees their buffers.
-        for work in (partial(self._read, reader), partial(self._write, writer), self._watch):
+        for work in (partial(self._read, reader), partial(self._write, writer), self._run_heartbeats):
             self.spawn(work)
 
     @property
@@ -137,7 +137,7 @@ class Client:
             if not reply.done():
                 reply.set_result(None)
 
-    def _evict(self) -> bool:
+    def _abort_for_memory(self) -> bool:
         self.abort(f"the link {self._owner.describe_excess()}")
         return True
 
@@ -146,7 +146,7 @@ class Client:
         raise LinkError(self.error)
 
     async def log_in(self, login: m.ConnectionStartOk, heartbeat_s: int) -> None:
-        start = await self._exchange(0, PROTOCOL_HEADER, m.ConnectionStart)
+        start = await self._send_and_await_reply(0, PROTOCOL_HEADER, m.ConnectionStart)
         self.server_properties = start.server_properties
         if login.mechanism.encode() not in start.mechanisms.split():
             raise LinkError(f"the broker does not offer the authentication mechanism {login.mechanism}")
@@ -183,10 +183,12 @@ class Client:
                 await asyncio.shield(self._replies[channel])
             if channel not in self._open_channels:
                 self._open_channels.add(channel)
-                await self._exchange(channel, method_frame(channel, m.ChannelOpen()), m.ChannelOpenOk)
-            return await self._exchange(channel, method_frame(channel, method), reply_type)
+                await self._send_and_await_reply(
+                    channel, method_frame(channel, m.ChannelOpen()), m.ChannelOpenOk
+                )
+            return await self._send_and_await_reply(channel, method_frame(channel, method), reply_type)
 
-    async def _exchange(self, channel: int, data: bytes, reply_type: type[_Method]) -> _Method:
+    async def _send_and_await_reply(self, channel: int, data: bytes, reply_type: type[_Method]) -> _Method:
         if self.error:
             raise LinkError(self.error)
         self._replies[channel], self._reply_wait_s = asyncio.Future(), 0.0
@@ -282,7 +284,7 @@ class Client:
             case _:
                 raise LinkError(f"unexpected {method.name} on channel {channel}")
 
-    async def _watch(self) -> None:
+    async def _run_heartbeats(self) -> None:
         """Send heartbeats and detect silence. Time is counted in steps, so a stall of this node is left out."""
         step_s, idle_s = 0.5, 0.0
         while True:

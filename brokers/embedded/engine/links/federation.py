@@ -186,14 +186,14 @@ class FederatedExchangeLink(_FederationLink):
             bindings = tuple(metadata.state.vhost(self.vhost).bindings_from(exchange))
             if bindings != propagated:
                 propagate = upstream.rebuild if propagated is None else upstream.update
-                await propagate(await self._merge(bindings))
+                await propagate(await self._merge_bindings(bindings))
                 propagated, self._upstream = bindings, upstream
             if time.monotonic() >= check_at:
                 if check_at:
                     await upstream.check()
                 check_at = time.monotonic() + max(1, self.spec.reconnect_delay_s)
 
-    async def _merge(self, bindings: tuple[Binding, ...]) -> Bindings:
+    async def _merge_bindings(self, bindings: tuple[Binding, ...]) -> Bindings:
         """Merge the bindings that differ only in their destination, and omit those that end here."""
         merged, pacer = {}, Pacer()
         for binding in bindings:

@@ -230,7 +230,7 @@ class Link(ABC):
     async def stop(self, *, is_deleted: bool) -> None:
         """Finish the messages in progress as far as possible, so that they are not forwarded twice."""
         for step in (self._drain, self._close):
-            await self._attempt(step(), STOP_TIMEOUT_S)
+            await self._try_shutdown_step(step(), STOP_TIMEOUT_S)
         for task in self._tasks:
             task.cancel()
         for client in self._clients.values():
@@ -238,10 +238,10 @@ class Link(ABC):
         self.forwarder.discard_all()
         self._memory.resize(0)
         if is_deleted:
-            await self._attempt(self.clean_up(), CLEANUP_TIMEOUT_S)
+            await self._try_shutdown_step(self.clean_up(), CLEANUP_TIMEOUT_S)
             self._report_event("removed")
 
-    async def _attempt(self, step: Awaitable[None], timeout_s: float) -> None:
+    async def _try_shutdown_step(self, step: Awaitable[None], timeout_s: float) -> None:
         try:
             await asyncio.wait_for(step, timeout_s)
         except Exception as error:

@@ -137,7 +137,7 @@ class Shovel(Link):
             local.type == "stream" if local else await _is_remote_stream(source, queue)
         )
         self._is_checkpointed = self._is_stream or shovel.src_delete_after != "never"
-        await self._resume(source)
+        await self._resume_from_checkpoint(source)
         self._expected_offset = self.checkpoint.get("offset", 0)
         if self._is_stream and source.is_mqconsole:
             arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
@@ -147,7 +147,7 @@ class Shovel(Link):
         elif "since" in self.checkpoint:
             arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
         elif self._is_stream and arguments.get(OFFSET_ARGUMENT, "next") == "next":
-            await self._update(since=int(time.time()))
+            await self._update_checkpoint(since=int(time.time()))
         if self._quota:
             await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
         if self._is_checkpointed:
@@ -172,20 +172,20 @@ class Shovel(Link):
     async def _bind_queue(self, source: Client) -> str:
         """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""
         queue: str = self.checkpoint.get("queue") or f"shovel: {self.row.name[:50]} {secrets.token_hex(6)}"
-        await self._update(queue=queue)
+        await self._update_checkpoint(queue=queue)
         await _ensure_queue(source, queue, self._shovel.src_queue_args | {INTERNAL_PURPOSE: SHOVEL})
         exchange, key = binding = [self._shovel.src_exchange or "", self._shovel.src_exchange_key]
         await source.call(m.QueueBind(queue, exchange, key))
         if (previous := self.checkpoint.get("binding", binding)) != binding:
             await source.call(m.QueueUnbind(queue, *previous))
-        await self._update(binding=binding)
+        await self._update_checkpoint(binding=binding)
         return queue
 
     async def clean_up(self) -> None:
         if "queue" in self.checkpoint:
             await self.call_source(m.QueueDelete(self.checkpoint["queue"]))
 
-    async def _resume(self, source: Client) -> None:
+    async def _resume_from_checkpoint(self, source: Client) -> None:
         """Continue from the checkpoint, unless an edit has changed the source or the limit."""
         shovel, saved, limit = self._shovel, self.checkpoint, self._shovel.src_delete_after
         progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
@@ -211,7 +211,7 @@ class Shovel(Link):
         self._repeated_tags = set()
         await self.save_checkpoint(progress)
 
-    async def _update(self, **changes: object) -> None:
+    async def _update_checkpoint(self, **changes: object) -> None:
         await self.save_checkpoint(self.checkpoint | changes)
 
     def on_delivery(self, message: Message) -> None:
@@ -255,7 +255,7 @@ class Shovel(Link):
         if self._is_checkpointed:
             await self._save_progress(source)
             await self.commit_acks(source)
-            await self._update(counted=[])
+            await self._update_checkpoint(counted=[])
         else:
             await super().acknowledge_last(source)
 
@@ -271,7 +271,9 @@ class Shovel(Link):
             await self.wait_until(lambda: unacked and not unacked[0].problem)
             if self._is_stream and "offset" not in self.checkpoint:
                 # Starting at "next" again would skip messages after a failure.
-                await self._update(**_build_stream_progress(source, unacked[0], is_forwarded=False))
+                await self._update_checkpoint(
+                    **_build_stream_progress(source, unacked[0], is_forwarded=False)
+                )
             await asyncio.sleep(MIN_CHECKPOINT_INTERVAL_S)
             try:
                 async with asyncio.timeout(CHECKPOINT_INTERVAL_S):
@@ -303,7 +305,7 @@ class Shovel(Link):
                 changes["counted"] = counted[-MAX_CHECKPOINTED_PREFETCH:]
             if "remaining" in self.checkpoint:
                 changes["remaining"] = self.checkpoint["remaining"] - len(new)
-            await self._update(**changes)
+            await self._update_checkpoint(**changes)
             self.send_ack(source, messages)
             self.pump()
 

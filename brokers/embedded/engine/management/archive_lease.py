@@ -41,7 +41,7 @@ class ArchiveLeaseApi(ManagementApi):
     async def do_configure_archive(self, command: api.ConfigureArchive) -> None:
         current = self._describe().config
         is_newer = current is None or command.config.revision > current.revision
-        if not (is_newer and await self._update("config", asdict(command.config))):
+        if not (is_newer and await self._compare_and_set("config", asdict(command.config))):
             raise conflict("the archive's settings were changed in the meantime; try again")
 
     async def do_archiver_heartbeat(self, command: api.ArchiverHeartbeat) -> ArchiveState:
@@ -57,7 +57,7 @@ class ArchiveLeaseApi(ManagementApi):
             if report.round:
                 self._last_round = report.name, report.round
             if report.is_stopping:
-                await self._update("writer", _NO_WRITER)
+                await self._compare_and_set("writer", _NO_WRITER)
             elif report.is_ready or not any(other.is_ready for other in state.archivers):
                 self._renewed_at = now
             else:
@@ -66,7 +66,7 @@ class ArchiveLeaseApi(ManagementApi):
                 )  # The lease expires, and a ready archiver takes over.
         elif report.is_ready and (state.writer == _NO_WRITER or now - self._renewed_at > ARCHIVER_LEASE_S):
             self._renewed_at = now
-            await self._update("writer", report.token)
+            await self._compare_and_set("writer", report.token)
         return self._describe()
 
     async def _forward_to_leader(self, command: api.Command[ArchiveState]) -> ArchiveState | None:
@@ -78,7 +78,7 @@ class ArchiveLeaseApi(ManagementApi):
             raise no_quorum("the cluster's metadata has no leader; start a majority of the nodes")
         return command.parse_result(await self._calls.forward(leader, command.method, command.to_params()))
 
-    async def _update(self, key: str, value: object) -> bool:
+    async def _compare_and_set(self, key: str, value: object) -> bool:
         command = commands.UpdateArchive(key, self._state.archive.get(key), value)
         return bool((await self._committer.commit(command))["is_updated"])
 

@@ -73,12 +73,12 @@ class ClientDetailsApi(ManagementApi):
         if kind == "consumers":
             return await self._consumer_batch(command, cursor.get(me, 0))
         batch, size, last = [], 0, None
-        async for socket in self._matching(command, cursor.get(me, 0)):
+        async for socket in self._iter_matching_sockets(command, cursor.get(me, 0)):
             if row_count := len(socket.connection.channels) if kind == "channels" else 1:
                 batch.append(socket)
                 size += row_count
             if size >= BATCH_SIZE:
-                last = _serial(socket)
+                last = _get_socket_number(socket)
                 break
         rows = []
         async for socket, meter in self._client_rows.measure(lambda: filter(_is_open, batch)):
@@ -95,16 +95,18 @@ class ClientDetailsApi(ManagementApi):
         serial, listed = divmod(cursor, CURSOR_STRIDE)
         batch: list[Consumer] = []
         last = None
-        async for socket in self._matching(command, serial - 1):
-            first = listed if _serial(socket) == serial else 0
+        async for socket in self._iter_matching_sockets(command, serial - 1):
+            first = listed if _get_socket_number(socket) == serial else 0
             end = first + BATCH_SIZE - len(batch)
             batch += islice(_consumers(socket, command.queue), first, end)
             if len(batch) == BATCH_SIZE:
-                last = _serial(socket) * CURSOR_STRIDE + end
+                last = _get_socket_number(socket) * CURSOR_STRIDE + end
                 break
         return {"rows": await self._consumer_rows(batch), "last": last}
 
-    async def _matching(self, command: api.ClientDetailsHere, after: int) -> AsyncIterator[AmqpSocket]:
+    async def _iter_matching_sockets(
+        self, command: api.ClientDetailsHere, after: int
+    ) -> AsyncIterator[AmqpSocket]:
         """Yield the matching connections in the order in which they were opened."""
         pacer = Pacer()
         for socket in list(self._sockets.by_connection.values()):
@@ -116,7 +118,7 @@ class ClientDetailsApi(ManagementApi):
                 and command.vhost in ("", connection.vhost)
                 and command.user in ("", connection.user)
                 and _is_open(socket)
-                and _serial(socket) > after
+                and _get_socket_number(socket) > after
             ):
                 yield socket
 
@@ -179,7 +181,7 @@ def _is_open(socket: AmqpSocket) -> bool:
     )
 
 
-def _serial(socket: AmqpSocket) -> int:
+def _get_socket_number(socket: AmqpSocket) -> int:
     return int(socket.id.rpartition("-")[2])
 
 

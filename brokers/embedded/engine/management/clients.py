@@ -144,16 +144,18 @@ class ClientRows(Component):
         if is_stale or now - self._all_sampled_at > SAMPLE_MAX_AGE_S:
             # The next request may select other connections, which would appear idle without a sample.
             self._all_sampled_at = now
-            async for _ in self._sampled(lambda: list(self._sockets.by_connection.values()), interval_s):
+            async for _ in self._iter_sampled_sockets(
+                lambda: list(self._sockets.by_connection.values()), interval_s
+            ):
                 pass
         if is_stale:
             await asyncio.sleep(FIRST_SAMPLE_INTERVAL_S)
             interval_s = FIRST_SAMPLE_INTERVAL_S / 2
         self._last_request_at = self._scheduler.now()
-        async for measured in self._sampled(sockets, interval_s):
+        async for measured in self._iter_sampled_sockets(sockets, interval_s):
             yield measured
 
-    async def _sampled(
+    async def _iter_sampled_sockets(
         self, sockets: SocketSelector, interval_s: float
     ) -> AsyncIterator[tuple[AmqpSocket, ConnectionRates]]:
         for visited, socket in enumerate(sockets(), 1):
@@ -405,7 +407,7 @@ class ClientsApi(ManagementApi):
 
     async def do_client(self, command: api.GetClient) -> rows.Client:
         connection_id = command.id
-        owner = self._owner(connection_id)
+        owner = self._find_owner_node(connection_id)
         if owner != self._local.me.id:
             return await self._calls.call_node(owner, command)
         query = Query(connection=connection_id)
@@ -418,7 +420,7 @@ class ClientsApi(ManagementApi):
 
     async def do_close_connection(self, command: api.CloseConnection) -> None:
         connection_id, reason = command.id, command.reason
-        owner = self._owner(connection_id)
+        owner = self._find_owner_node(connection_id)
         if owner != self._local.me.id:
             await self._calls.call_node(owner, command)
             return
@@ -436,7 +438,7 @@ class ClientsApi(ManagementApi):
         activity, since = self._broker.activity, command.since
         return validate([*activity.since(since), *activity.api_changes_since(since)], list[rows.ClientAction])
 
-    def _owner(self, connection_id: str) -> int:
+    def _find_owner_node(self, connection_id: str) -> int:
         """Return the node that owns a connection ID. Raise ControlError ``not-found`` if it is unreachable."""
         boot, _, _ = connection_id.partition("-")
         nodes = self._state.nodes.values()

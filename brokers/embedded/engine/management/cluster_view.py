@@ -120,7 +120,7 @@ class ClusterRows(Component):
         self._changed = asyncio.Event()
         self._watchers = 0
         self._peer_has_watchers: dict[int, bool] = {}
-        """Whether each peer has watchers."""
+        """True if each peer has watchers."""
         self._is_watched = False
         self._is_running = False
 
@@ -147,7 +147,7 @@ class ClusterRows(Component):
         self._send_report(changed)
         self._record_rows(changed)
         self._dirty_groups.update(gone)
-        self._compare(required)
+        self._detect_changes(required)
 
     def report_shutdown(self) -> None:
         """Report the shutdown to the peers, so that they can distinguish it from a crash."""
@@ -181,7 +181,7 @@ class ClusterRows(Component):
                 self._send_report(changed)
             self._record_rows(changed)
             self._dirty_groups.update(gone)
-        self._schedule_compare()
+        self._schedule_change_detection()
 
     def _record_rows(self, rows: Iterable[Row]) -> None:
         """Store the queue statistics that the queues' leaders reported."""
@@ -225,24 +225,24 @@ class ClusterRows(Component):
             for row in report.queues
             if (known := reported.get(row["group"])) is None or known["term"] <= row["term"]
         )
-        self._schedule_compare()
+        self._schedule_change_detection()
 
     # -- change detection -----------------------------------------------------------------------------
 
-    def _schedule_compare(self) -> None:
+    def _schedule_change_detection(self) -> None:
         if self._dirty_groups and self._compare_timer is None:
             loop = asyncio.get_running_loop()
             self._compare_timer = loop.call_at(
-                max(loop.time() + DEBOUNCE_S, self.budget.free_at), self._compare_dirty
+                max(loop.time() + DEBOUNCE_S, self.budget.free_at), self._detect_dirty_changes
             )
 
-    def _compare_dirty(self) -> None:
+    def _detect_dirty_changes(self) -> None:
         """Notify watchers of newly reported queue statistics, without waiting for the next periodic refresh."""
         self._compare_timer = None
         with self.budget.work():
-            self._compare_now(self._take_dirty_groups())
+            self._detect_changes_now(self._take_dirty_groups())
 
-    def _compare_now(self, groups: Collection[int]) -> None:
+    def _detect_changes_now(self, groups: Collection[int]) -> None:
         self.version += 1
         if self._update_queues(groups, set(self._directory.live_nodes())):
             self._notify_watchers()
@@ -257,7 +257,7 @@ class ClusterRows(Component):
         dirty -= batch
         return batch
 
-    def _compare(self, required: Collection[int]) -> None:
+    def _detect_changes(self, required: Collection[int]) -> None:
         self.version += 1
         self._comparison_count += 1
         live = set(self._directory.live_nodes())
@@ -267,7 +267,7 @@ class ClusterRows(Component):
             _, row = self._nodes.pop(gone)
             self._removed_nodes.append((self.version, row["name"]))
             has_changed = True
-        has_changed = self._compare_queues(live, required) or has_changed
+        has_changed = self._detect_queue_changes(live, required) or has_changed
         metadata = self._metadata_row(live)
         if metadata != self._metadata_status:
             self._metadata_status = metadata
@@ -279,7 +279,7 @@ class ClusterRows(Component):
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _compare_queues(self, live: set[int], required: Collection[int]) -> bool:
+    def _detect_queue_changes(self, live: set[int], required: Collection[int]) -> bool:
         """Update the statistics of the queues that may have changed, and return whether any did.
 
         All queues are checked after a node has connected or disconnected.
@@ -453,7 +453,7 @@ class ClusterRows(Component):
             if (group in by_group) != (group in self._listed_queues)
         ]
         for start in range(0, len(pending), MAX_QUEUES_PER_PASS):
-            self._compare_now(pending[start : start + MAX_QUEUES_PER_PASS])
+            self._detect_changes_now(pending[start : start + MAX_QUEUES_PER_PASS])
             await asyncio.sleep(0)
         return self._queues_version
 
@@ -463,7 +463,7 @@ class ClusterRows(Component):
         if changed and self._is_running:
             self._send_report(changed)
         self._record_rows(changed)
-        self._compare_now([group])
+        self._detect_changes_now([group])
 
     def connections_of(self, node: int) -> int:
         """Return the number of connections that a node last reported, or 0 if it is unreachable."""
@@ -499,12 +499,12 @@ class ClusterRows(Component):
         self._watchers += weight
         self._is_watched |= self._watchers > 0
         try:
-            async for change in self._changes():
+            async for change in self._stream_changes():
                 yield change
         finally:
             self._watchers -= weight
 
-    async def _changes(self) -> AsyncIterator[Row]:
+    async def _stream_changes(self) -> AsyncIterator[Row]:
         sent_version = self.version
         yield {**self.snapshot(), "full": True, "sequence": sent_version}
         while True:

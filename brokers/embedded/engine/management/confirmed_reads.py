@@ -21,7 +21,7 @@ CONFIRM_TIMEOUT_S: Final = 2.0
 Item = TypeVar("Item")
 
 
-async def in_turns(items: Iterable[Item]) -> AsyncIterator[Item]:
+async def iter_yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
     """Yield ``items``, and let the event loop run in between, because there may be a million."""
     for count, item in enumerate(items, 1):
         yield item
@@ -53,7 +53,7 @@ class ConfirmedReadsApi(ManagementApi):
         deadline = self._scheduler.now() + CONFIRM_TIMEOUT_S
         while True:
             unconfirmed = []
-            async for replica, leader in in_turns(pending):
+            async for replica, leader in iter_yielding(pending):
                 info = self._state.by_group.get(replica.group)
                 # Without a lease, this node may not know that its site has stopped, and may append further entries.
                 if info is None or info.home is not None or not self._lease.is_current():

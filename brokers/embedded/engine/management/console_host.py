@@ -66,7 +66,7 @@ class ConsoleTokens(Component):
         # on the old console's side of a partition.
         while not api.COMMANDS[method].works_in_minority and not self._lease.is_valid():
             await self._committer.await_current_metadata()
-        if (host := self._successor(token)) is not None:
+        if (host := self._find_successor_host(token)) is not None:
             raise ControlError(
                 CONSOLE_REPLACED, coded_text(TextCode.CONSOLE_REPLACED, method=repr(method), host=host)
             )
@@ -87,11 +87,11 @@ class ConsoleTokens(Component):
     def tick(self) -> None:
         """Withdraw the calls of a replaced console that are still waiting, for example for a queue's leader."""
         for interrupt, token in list(self._running.items()):
-            if self._successor(token) is not None:
+            if self._find_successor_host(token) is not None:
                 del self._running[interrupt]
                 interrupt.reschedule(0)
 
-    def _successor(self, token: str) -> str | None:
+    def _find_successor_host(self, token: str) -> str | None:
         """Return the host of the console that has replaced the holder of ``token``, or None."""
         vhost = self._metadata.state.vhosts.get(CONSOLE_VHOST)
         if vhost is None or _TOKEN_TAG_PREFIX + token in vhost.tags:

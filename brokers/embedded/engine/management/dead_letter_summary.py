@@ -132,7 +132,7 @@ class CauseCounter:
             if len(self._labels) >= MAX_COUNTED_MESSAGES:
                 return
             async for message in scan(self._replica, BrowseSelection(self._next_position)):
-                self._label(message)
+                self._record_cause(message)
                 if len(self._labels) >= MAX_COUNTED_MESSAGES:
                     break
 
@@ -144,7 +144,7 @@ class CauseCounter:
             if number % 1000 == 999:
                 await asyncio.sleep(0)
 
-    def _label(self, message: StoredMessage) -> None:
+    def _record_cause(self, message: StoredMessage) -> None:
         headers, key = decode_properties(message.header).headers or {}, split_route(message.route)[1]
         cause = cause_from_headers(headers, key, message.body)
         update_exceptions(self._exceptions, cause, headers)

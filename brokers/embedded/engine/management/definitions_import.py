@@ -20,7 +20,7 @@ from brokers.embedded.engine.control.definitions import (
     items_of,
     without_nulls,
 )
-from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD
+from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD
 from brokers.embedded.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
@@ -125,8 +125,8 @@ def _method_calls(item: Item, *, is_restore: bool = False) -> Iterator[MethodCal
             if not item["name"]:
                 raise bad_params("'name' must not be missing or empty")
             yield f"declare_{item.section[:-1]}", params
-            if item.section == "queues" and PAUSE_FIELD in params:
-                pause = without_nulls(_table(params[PAUSE_FIELD], PAUSE_FIELD))
+            if item.section == "queues" and EXPORTED_PAUSE_FIELD in params:
+                pause = without_nulls(_table(params[EXPORTED_PAUSE_FIELD], EXPORTED_PAUSE_FIELD))
                 yield "restore_pause", {**pause, "vhost": params.get("vhost", "/"), "name": item["name"]}
         case _:
             yield "bind", {**params, "kind": item["destination_type"]}

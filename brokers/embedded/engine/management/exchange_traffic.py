@@ -95,7 +95,7 @@ class TrafficApi(ManagementApi):
     async def do_publishers(self, command: api.ListPublishers) -> api.PublisherList:
         answers, silent = await self._calls.call_all(api.PublishersHere.from_row(command))
         return {
-            "rows": _busiest([row for answer in answers.values() for row in answer["rows"]]),
+            "rows": _top_publishers([row for answer in answers.values() for row in answer["rows"]]),
             "total": sum(answer["total"] for answer in answers.values()),
             "is_incomplete": any(answer["is_incomplete"] for answer in answers.values()),
             "silent": silent,
@@ -114,7 +114,12 @@ class TrafficApi(ManagementApi):
             rows += [self._publisher_row(publisher, name, flows) for name, flows in by_exchange.items()]
             await pacer.pace()
         is_incomplete = self._traffic.is_incomplete
-        return {"rows": _busiest(rows), "total": len(rows), "is_incomplete": is_incomplete, "silent": []}
+        return {
+            "rows": _top_publishers(rows),
+            "total": len(rows),
+            "is_incomplete": is_incomplete,
+            "silent": [],
+        }
 
     def _publisher_row(
         self, publisher: ClientConnection | ClosedConnections, exchange: str, flows: Sequence[PublishFlow]
@@ -138,6 +143,6 @@ class TrafficApi(ManagementApi):
         )
 
 
-def _busiest(rows: list[Publisher]) -> list[Publisher]:
+def _top_publishers(rows: list[Publisher]) -> list[Publisher]:
     rows.sort(key=lambda row: (row.publish_rate, row.published), reverse=True)
     return rows[:MAX_PUBLISHERS]

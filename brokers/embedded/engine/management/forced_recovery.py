@@ -46,11 +46,11 @@ class ForcedRecoveryApi(ManagementApi):
         for group in filter(multi.has, multi.groups):
             status = multi.status(group)
             last_stamps.append(
-                (group, await asyncio.to_thread(self._last_stamp, group, status.first, status.last))
+                (group, await asyncio.to_thread(self._find_last_timestamp, group, status.first, status.last))
             )
         return last_stamps
 
-    def _last_stamp(self, group: int, first: int, last: int) -> int:
+    def _find_last_timestamp(self, group: int, first: int, last: int) -> int:
         stamp = 0
         # A group that is still running may have compacted these entries in the meantime.
         with suppress(LookupError):
@@ -71,7 +71,9 @@ class ForcedRecoveryApi(ManagementApi):
         for group in self._replication.multi.groups:
             await asyncio.sleep(0)  # There may be thousands of groups.
             if self._replication.multi.has(group):
-                survivors.append(self._survivor(group, group == METADATA_GROUP and lost_index is not None))
+                survivors.append(
+                    self._describe_survivor(group, group == METADATA_GROUP and lost_index is not None)
+                )
         return {
             "boot": str(self._local.boot),
             "current": any(info.boot == self._local.boot for info in self._state.nodes.values()),
@@ -82,7 +84,7 @@ class ForcedRecoveryApi(ManagementApi):
             "damaged_records": self._replication.log.fault_count,
         }
 
-    def _survivor(self, group: int, has_lost_entry: bool) -> Survivor:
+    def _describe_survivor(self, group: int, has_lost_entry: bool) -> Survivor:
         status, replica = self._replication.multi.status(group), self._queues.replicas.get(group)
         # Use the applied state, not the end of the log, which may come from a deposed leader while others
         # continued.

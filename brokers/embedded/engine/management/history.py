@@ -75,12 +75,12 @@ class LogPrefilter:
             while self._entries and self._entries[0] < first:
                 self._entries.popleft()
             if self._entries and self._entries[0] <= last:
-                return self._position(self._entries[0], position, end)
+                return self._clamp_entry_position(self._entries[0], position, end)
             if self._searched_to > last:
                 return end
             if self._searched_to > first and perf_counter() > self._deadline:
                 self._deadline += MAX_SKIP_TIME_S
-                return self._position(self._searched_to, position, end)
+                return self._clamp_entry_position(self._searched_to, position, end)
             low = max(self._searched_to, first)
             matching_entries, self._searched_to = await asyncio.to_thread(
                 self._replica.search, low, last, self._hints
@@ -107,7 +107,7 @@ class LogPrefilter:
             for nth in matching
         ]
 
-    def _position(self, entry: int, position: int, end: int) -> int:
+    def _clamp_entry_position(self, entry: int, position: int, end: int) -> int:
         entry_position = self._replica.state.index.position_from(entry)
         return end if entry_position is None else min(end, max(position, entry_position))
 
@@ -179,13 +179,13 @@ class HistoryScan:
             started_at = thread_time()  # Prefiltering does not hold the GIL, so its time is not counted.
             first, end = next(self._replica.state.readable(self.position, end), (end, end))
             if first == self.position < end:
-                yield await self._entry(end)
+                yield await self._read_next_entry(end)
             self._busy_s += thread_time() - started_at
             if self._busy_s >= STEP_S:
                 await asyncio.sleep(self._busy_s)
                 self._busy_s = 0.0
 
-    async def _entry(self, end: int) -> list[StoredMessage]:
+    async def _read_next_entry(self, end: int) -> list[StoredMessage]:
         first = self.position
         entry, base, size = self._replica.state.locate(first)
         end = min(base + size, end)
@@ -317,7 +317,7 @@ class HistoryApi(ManagementApi):
         raise _no_longer_retained(position)
 
     async def do_timeline(self, command: api.GetTimeline, queue: LeaderQueue) -> api.Timeline:
-        return {"buckets": await _buckets(queue.replica)}
+        return {"buckets": await _build_timeline_buckets(queue.replica)}
 
     async def _search(
         self,
@@ -340,7 +340,9 @@ class HistoryApi(ManagementApi):
         if first is not None:
             at = first
             while at < high and len(positions) < count and perf_counter() - started_at < SEARCH_TIME_LIMIT_S:
-                matches, at = await self._matching(replica, criteria, at, min(at + chunk, high), gaps)
+                matches, at = await self._find_matching_positions(
+                    replica, criteria, at, min(at + chunk, high), gaps
+                )
                 positions += matches
                 chunk, chunk_started_at = _next_chunk(chunk, chunk_started_at)
             if len(positions) > count:
@@ -355,7 +357,7 @@ class HistoryApi(ManagementApi):
             and (at == end or perf_counter() - started_at < SEARCH_TIME_LIMIT_S)
         ):
             start = max(low, at - chunk)
-            matches, reached = await self._matching(replica, criteria, start, at, gaps)
+            matches, reached = await self._find_matching_positions(replica, criteria, start, at, gaps)
             if reached < at:
                 # The searched range must be contiguous, so an unfinished chunk is repeated with a smaller size.
                 chunk = max(1, min((reached - start) // 2, chunk // 8))
@@ -367,7 +369,7 @@ class HistoryApi(ManagementApi):
             at = positions[0]
         return positions, min(at, end), end
 
-    async def _matching(
+    async def _find_matching_positions(
         self, replica: QueueReplica, criteria: HistoryQuery, first: int, end: int, gaps: dict[int, str]
     ) -> tuple[list[int], int]:
         """Return the positions of the matching messages, and how far the search got.
@@ -387,7 +389,7 @@ class HistoryApi(ManagementApi):
             if not matches or not (criteria.outcome or criteria.consumer):
                 return matches, end
         traces = await self._traces.read(replica, first, end)
-        outcomes = self._outcomes(replica)
+        outcomes = self._create_outcome_lookup(replica)
         await asyncio.sleep(0)
         return [position for position in positions if criteria.matches(outcomes, traces, position)], end
 
@@ -405,7 +407,7 @@ class HistoryApi(ManagementApi):
         for first, end in to_runs(positions):
             traces = await self._traces.read(replica, first, end, until)
             complete &= traces.complete
-            outcomes = self._outcomes(replica)
+            outcomes = self._create_outcome_lookup(replica)
             async for messages in HistoryScan(replica, first, end, HistoryFilter()).entries():
                 for position, stamp, route, header, body in messages:
                     rows.append(
@@ -419,7 +421,7 @@ class HistoryApi(ManagementApi):
                     await pacer.pace()
         return rows, complete
 
-    def _outcomes(self, replica: QueueReplica) -> MessageOutcomes:
+    def _create_outcome_lookup(self, replica: QueueReplica) -> MessageOutcomes:
         nodes = self._state.nodes
         return MessageOutcomes(replica, {number: node.name for number, node in nodes.items()})
 
@@ -482,7 +484,7 @@ def _no_longer_retained(position: int) -> ControlError:
     return not_found(f"the message at position {position} is no longer retained")
 
 
-async def _buckets(replica: QueueReplica) -> list[TimelineBucket]:
+async def _build_timeline_buckets(replica: QueueReplica) -> list[TimelineBucket]:
     """Split the queue's retained history into equal time ranges for the timeline chart."""
     state = replica.state
     first, end = oldest_position(state), state.next_position

@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.queue.following import (
 from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.embedded.engine.core.queue.salvage import is_tombstone
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP, UnreadableRecord
-from brokers.embedded.engine.management.confirmed_reads import ConfirmedReadsApi, in_turns
+from brokers.embedded.engine.management.confirmed_reads import ConfirmedReadsApi, iter_yielding
 from brokers.embedded.engine.management.definitions import export
 from brokers.embedded.engine.node.cluster.rpc import find_queue
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
@@ -139,7 +139,7 @@ class LogSource(ConfirmedReadsApi):
         parts = []
         # The shortest first, so that one long log does not hold up all others.
         unread.sort(key=lambda item: item[0].state.applied - item[1].index)
-        async for replica, position in in_turns(unread):
+        async for replica, position in iter_yielding(unread):
             head, data = await self._read_log(replica, position, reader.max_entries, room)
             poll["heads"].append(head)
             parts.append(data)
@@ -258,7 +258,7 @@ class LogSource(ConfirmedReadsApi):
 
         parts: list[bytes] = []
         size = bytes_since_yield = 0
-        for block in _blocks(replica, readable + requested[len(old_runs) :]):
+        for block in _iter_blocks(replica, readable + requested[len(old_runs) :]):
             offset = skip % BLOCK_LENGTH_FACTOR
             pieces, length = _slice_block(block, offset, limit - size)
             if skip and (block.first, length) != (requested[0][0], skip // BLOCK_LENGTH_FACTOR):
@@ -335,7 +335,7 @@ def _parse_runs(flat: Sequence[int]) -> list[tuple[int, int]]:
     return list(zip(flat[0::2], flat[1::2], strict=True))
 
 
-def _blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Iterator[MessageBlock]:
+def _iter_blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Iterator[MessageBlock]:
     for first, end in requested:
         while first < end:
             entry, base, count = replica.state.locate(first)

@@ -30,7 +30,7 @@ from brokers.embedded.engine.control.republishing import (
     add_redrive_headers,
     apply_edit,
     original_as_json,
-    readdress,
+    readdress_to_queue,
 )
 from brokers.embedded.engine.control.text_codes import TextCode, code_fields, coded_text
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
@@ -274,7 +274,7 @@ class RedriveApi(ManagementApi):
                 )
             route = message.route if origin is None else _route(origin.exchange, origin.routing_key)
             if options.is_readdressed:
-                route, header = readdress(header, name)
+                route, header = readdress_to_queue(header, name)
             return (target_queue,), route, header, body
         key = options.routing_key
         if key is None:

@@ -27,7 +27,7 @@ from brokers.embedded.engine.control.protocol import (
     too_busy,
     unavailable,
 )
-from brokers.embedded.engine.control.republishing import REPLAYED_FROM, readdress
+from brokers.embedded.engine.control.republishing import REPLAYED_FROM, readdress_to_queue
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.properties import property_offset
 from brokers.embedded.engine.core.amqp.routes import join_route, split_route
@@ -306,7 +306,7 @@ class ReplayJob(Component):
             raise LookupError(f"vhost {self._destination.vhost!r} no longer exists")
         route, queues = self._destination.find(vhost, message)
         if queues and self._destination.is_readdressed:
-            route, header = readdress(message.header, queues[0].name)
+            route, header = readdress_to_queue(message.header, queues[0].name)
             message = message._replace(header=header)
         origin = {
             "vhost": self._source.vhost,

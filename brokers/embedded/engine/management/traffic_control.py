@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.gate_rows import PAUSE_FIELD, DeliveryGate
+from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD, DeliveryGate
 from brokers.embedded.engine.control.protocol import (
     NO_QUORUM,
     ControlError,
@@ -39,12 +39,12 @@ class TrafficControlApi(ManagementApi):
 
     async def do_pause_queue(self, command: api.PauseQueue, queue: LeaderQueue) -> Row:
         now = self._queues.clock()
-        self._gate(queue).pause(now, *parse_pause(command, now))
+        self._require_gate(queue).pause(now, *parse_pause(command, now))
         return await self._commit(queue)
 
     async def do_resume_queue(self, command: api.ResumeQueue, queue: LeaderQueue) -> Row:
-        gate, rate = self._gate(queue), _rate(command.rate, "rate")
-        rate_until = _deadline(command.duration, self._queues.clock())
+        gate, rate = self._require_gate(queue), _validate_rate(command.rate, "rate")
+        rate_until = _to_deadline_ms(command.duration, self._queues.clock())
         if rate is None and rate_until is not None:
             raise bad_params("'duration' limits how long 'rate' applies; give a rate, or omit the duration")
         if queue.leader.limits.settings.gate.is_paused:
@@ -56,7 +56,7 @@ class TrafficControlApi(ManagementApi):
         return await self._commit(queue)
 
     async def do_reset_breaker(self, command: api.ResetBreaker, queue: LeaderQueue) -> Row:
-        gate = self._gate(queue)
+        gate = self._require_gate(queue)
         if queue.leader.limits.settings.gate.breaker is None:
             raise conflict(f"queue {queue.info.name!r} has no circuit breaker; set 'breaker-threshold' first")
         gate.close_breaker()
@@ -72,7 +72,7 @@ class TrafficControlApi(ManagementApi):
                     raise
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _gate(self, queue: LeaderQueue) -> Gate:
+    def _require_gate(self, queue: LeaderQueue) -> Gate:
         if queue.info.type in (STREAM, DELAY_QUEUE):
             raise conflict(
                 f"cannot control the deliveries of {queue.info.name!r}: only classic and quorum queues support that"
@@ -113,7 +113,7 @@ def add_pauses(
             _reported_record(view.queue(info.vhost, info.name)) if replica is None else replica.state.gate
         )
         if (pause := export_pause(record, info.arguments)) is not None:
-            row[PAUSE_FIELD] = pause
+            row[EXPORTED_PAUSE_FIELD] = pause
     return definitions
 
 
@@ -135,16 +135,20 @@ def _reported_record(row: Row | None) -> GateRecord:
 
 def parse_pause(command: api.PauseQueue, now: int) -> tuple[str, str, int | None, float | None]:
     """Return the user, reason, end (Unix ms) and resume rate of a pause. Raise ``bad-params`` if one is invalid."""
-    until = _deadline(command.duration, now) if command.until is None else max(1, round(command.until * 1000))
-    return command.by, command.reason, until, _rate(command.resume_rate, "resume_rate")
+    until = (
+        _to_deadline_ms(command.duration, now)
+        if command.until is None
+        else max(1, round(command.until * 1000))
+    )
+    return command.by, command.reason, until, _validate_rate(command.resume_rate, "resume_rate")
 
 
-def _rate(value: object, name: str) -> float | None:
+def _validate_rate(value: object, name: str) -> float | None:
     rate = parse_rate(value)
     if rate is None and value is not None:
         raise bad_params(f"{name!r} must be {RATE_EXPECTATION}, not {value!r:.80}")
     return rate
 
 
-def _deadline(duration_s: float | None, now: int) -> int | None:
+def _to_deadline_ms(duration_s: float | None, now: int) -> int | None:
     return None if duration_s is None else now + round(duration_s * 1000)

@@ -59,7 +59,7 @@ def _backends(entries: Sequence[Entry], context: Context) -> str | None:
     return None if backends in ("", "internal") else backends
 
 
-def _uses(name: str) -> Condition:
+def _if_backend_is_used(name: str) -> Condition:
     def is_met(context: Context) -> bool:
         return name in (context.env.text("MQ_AUTH_BACKENDS") or _backends((), context) or "")
 
@@ -77,8 +77,8 @@ def _server_name(entries: Sequence[Entry], context: Context) -> str | None:
     return entries[0].value
 
 
-USES_OAUTH: Final = _uses("oauth2")
-USES_HTTP: Final = _uses("http")
+USES_OAUTH: Final = _if_backend_is_used("oauth2")
+USES_HTTP: Final = _if_backend_is_used("http")
 
 AUTH_BACKEND_RULES: Final = (
     Rule("MQ_AUTH_BACKENDS", ("auth_backends", "auth_backends.*", _CACHED, f"{_CACHED}.*"), _backends),

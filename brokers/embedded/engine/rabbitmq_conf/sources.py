@@ -48,14 +48,16 @@ class Sources:
 
 def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
     """Read all sources, from the lowest precedence to the highest. Raise ``ConfigError`` if one is invalid."""
-    directory, main_file = _locate(environment, home)
-    main_files = [main_file] if main_file else _existing(directory, "rabbitmq.config", "rabbitmq.conf")
+    directory, main_file = _find_config_paths(environment, home)
+    main_files = (
+        [main_file] if main_file else _list_existing_files(directory, "rabbitmq.config", "rabbitmq.conf")
+    )
     advanced_file = _configured_file(environment, "RABBITMQ_ADVANCED_CONFIG_FILE", ".config")
-    advanced_files = [advanced_file] if advanced_file else _existing(directory, "advanced.config")
+    advanced_files = [advanced_file] if advanced_file else _list_existing_files(directory, "advanced.config")
     extra = _absolute(environment.get("RABBITMQ_CONFIG_FILES")) or directory / "conf.d"
     extra_files = syntax.matching_files(extra / "*.conf" if os.path.isdir(extra) else extra)
 
-    sources = Sources(unread_files=_existing(directory, "rabbitmq-env.conf"))
+    sources = Sources(unread_files=_list_existing_files(directory, "rabbitmq-env.conf"))
     literal_entries: set[Entry] = set()
 
     def add_erlang_entries(entries: list[Entry]) -> None:
@@ -93,11 +95,11 @@ def read_sources(environment: Mapping[str, str], home: Path) -> Sources:
 def read_plugins(environment: Mapping[str, str], home: Path) -> tuple[Path, list[str] | None]:
     """Return the path of ``enabled_plugins``, and its names if it exists. Raise ``ConfigError``."""
     configured = _absolute(environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
-    path = configured or _locate(environment, home)[0] / "enabled_plugins"
+    path = configured or _find_config_paths(environment, home)[0] / "enabled_plugins"
     return path, [*map(str, erlang_terms.read_list(path))] if os.path.isfile(path) else None
 
 
-def _locate(environment: Mapping[str, str], home: Path) -> tuple[Path, Path | None]:
+def _find_config_paths(environment: Mapping[str, str], home: Path) -> tuple[Path, Path | None]:
     """Return the configuration directory, and the file that ``RABBITMQ_CONFIG_FILE`` names."""
     main_file = _configured_file(environment, "RABBITMQ_CONFIG_FILE", ".conf", ".config")
     configured = Environment(environment).MQ_CONFIG_DIR
@@ -107,7 +109,7 @@ def _locate(environment: Mapping[str, str], home: Path) -> tuple[Path, Path | No
     return directory, main_file
 
 
-def _existing(directory: Path, *names: str) -> list[Path]:
+def _list_existing_files(directory: Path, *names: str) -> list[Path]:
     # A dangling link counts, so that reading it fails instead of starting the broker with the defaults.
     return [directory / name for name in names if os.path.lexists(directory / name)]
 

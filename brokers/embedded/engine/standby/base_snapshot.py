@@ -69,7 +69,9 @@ class BaseSnapshotCopy:
                     await self._append([Replicated(COPYING).encode()])
                 if self.position.cursor == COPYING:
                     await self._copy_messages(state, opened)
-                    await self._append([*_gap(self.position.term_history.end, state.next_position), base])
+                    await self._append(
+                        [*_encode_gap_if_any(self.position.term_history.end, state.next_position), base]
+                    )
             except ControlError as error:
                 # After that time, the primary no longer retains the messages.
                 if error.code == NOT_FOUND or loop.time() - self._progress_at > HOLD_DURATION_S:
@@ -112,14 +114,14 @@ def _decode_state(group: int, data: bytes) -> tuple[QueueState, bytes]:
     return state, source_entries.encode_base(Cursor(group, state.applied, 0, state.checksum), state.dump())
 
 
-def _gap(end: int, position: int) -> list[bytes]:
+def _encode_gap_if_any(end: int, position: int) -> list[bytes]:
     return [source_entries.encode_gap(position)] if end < position else []
 
 
 def _encode_blocks(end: int, blocks: Iterable[MessageBlock]) -> Iterator[bytes]:
     """Yield the entries that append ``blocks`` at their positions to a queue that ends at ``end``."""
     for block in blocks:
-        yield from _gap(end, block.first)
+        yield from _encode_gap_if_any(end, block.first)
         # Each batch has a sender of its own, so that the numbering does not depend on where the copy resumed.
         yield encode_publish(block.stamp, build_restored_batch([block], block.first, 1, None).data)
         end = block.first + len(block.ends)

@@ -75,7 +75,7 @@ class SiteClient:
         return await self._send(command, *await self._connect())
 
     async def _send(self, command: api.Command[api.Result], address: str, stream: LineStream) -> api.Result:
-        # A large response on a slow link takes long, so the limit is on silence, not on the whole call.
+        # A large response on a slow network takes long, so the limit is on silence, not on the whole call.
         stream.read_timeout_s = command.timeout_s
         try:
             async with asyncio.timeout(command.timeout_s):
@@ -83,7 +83,7 @@ class SiteClient:
             message = await stream.read()
         except (EOFError, OSError) as error:
             stream.abort()
-            self._avoid(address)
+            self._deprioritize_address(address)
             error_type = ControlError if isinstance(error, TimeoutError) else _ConnectionLost
             raise error_type(
                 UNAVAILABLE, f"the other site did not answer at {address}: {describe_error(error)}"
@@ -98,10 +98,10 @@ class SiteClient:
             return command.parse_result(message.get("result"))
         refusal = ControlError.from_wire(message["error"])
         if refusal.code == NO_QUORUM:
-            self._avoid(address)
+            self._deprioritize_address(address)
         raise refusal
 
-    def _avoid(self, address: str) -> None:
+    def _deprioritize_address(self, address: str) -> None:
         """Use the other nodes first. The idle connections may be as stale as the one that failed."""
         self._drop_idle()
         self._addresses.sort(key=lambda other: other == address)
@@ -119,13 +119,13 @@ class SiteClient:
 
     async def _connect_to(self, address: str) -> tuple[str, LineStream]:
         host, port = parse_address(address)
-        open_session = partial(self._open_session, port, self._has_tls or host != LOOPBACK)
+        open_stream = partial(self._open_stream, port, self._has_tls or host != LOOPBACK)
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             return address, await resolver.connect_first(
-                await resolver.resolve(host), open_session, LineStream.abort
+                await resolver.resolve(host), open_stream, LineStream.abort
             )
 
-    async def _open_session(self, port: int, has_tls: bool, ip_address: str) -> LineStream:
+    async def _open_stream(self, port: int, has_tls: bool, ip_address: str) -> LineStream:
         tls = machine_keys.unverified_client() if has_tls else None
         stream = LineStream(*await asyncio.open_connection(ip_address, port, ssl=tls))
         try:

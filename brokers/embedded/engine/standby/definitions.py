@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import (
 )
 from brokers.embedded.engine.core.metadata.site import STAGING_PREFIX
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
-from brokers.embedded.engine.management.confirmed_reads import in_turns
+from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.standby.base import SiteComponent
 
 MAX_ENTRY_BYTES: Final = 128 << 10
@@ -57,10 +57,10 @@ class StandbyDefinitions(SiteComponent):
     async def load(self, definitions: api.ReplicatedDefinitions) -> None:
         lines = await asyncio.to_thread(lambda: zlib.decompress(definitions["data"]).splitlines())
         separator = lines.index(b"")
-        queues = [codec.decode(line, SourceQueue) async for line in in_turns(lines[:separator])]
+        queues = [codec.decode(line, SourceQueue) async for line in iter_yielding(lines[:separator])]
         lines = lines[separator + 1 :]
-        self._lines = {line: None async for line in in_turns(lines) if not is_checkpoint(line)}
-        self.checkpoints = frozenset([line async for line in in_turns(lines) if is_checkpoint(line)])
+        self._lines = {line: None async for line in iter_yielding(lines) if not is_checkpoint(line)}
+        self.checkpoints = frozenset([line async for line in iter_yielding(lines) if is_checkpoint(line)])
         self.queues = {queue.group: queue for queue in queues}
         self.version, self.next_group = definitions["version"], definitions["next_group"]
 
@@ -79,11 +79,11 @@ class StandbyDefinitions(SiteComponent):
         postponed = {} if is_retry else self._failures
         errors, previous = dict(postponed), None
         for passes in range(MAX_PASSES + 1):
-            changes = await self._compare(
+            changes = await self._diff_definitions(
                 filterfalse(is_checkpoint, encode_definitions(self._state)), self._lines
             )
             pending = {describe_change(item): item async for item in self._list_commands(changes)}
-            due = [command async for name, command in in_turns(pending.items()) if name not in postponed]
+            due = [command async for name, command in iter_yielding(pending.items()) if name not in postponed]
             if not due or pending.keys() == previous or passes == MAX_PASSES:
                 break
             errors |= await self._commit_each(due)
@@ -102,34 +102,34 @@ class StandbyDefinitions(SiteComponent):
             _log.warning("definitions that the standby cannot replicate: %s", "; ".join(listed[:3]) or "none")
             await self._change_site(self._site, {"failed_definitions": listed})
 
-    async def _compare(self, own: Iterable[bytes], lines: Collection[bytes]) -> DefinitionChanges:
-        own_lines = {line: None async for line in in_turns(own)}
+    async def _diff_definitions(self, own: Iterable[bytes], lines: Collection[bytes]) -> DefinitionChanges:
+        own_lines = {line: None async for line in iter_yielding(own)}
         changes = DefinitionChanges(self._state)
-        async for line in in_turns(lines):
+        async for line in iter_yielding(lines):
             if line not in own_lines:
                 changes.add(line)
-        async for line in in_turns(own_lines):
+        async for line in iter_yielding(own_lines):
             if line not in lines:
                 changes.remove(line)
         return changes
 
     async def _list_commands(self, changes: DefinitionChanges) -> AsyncIterator[DefinitionCommand]:
         place = self._placement(None)
-        async for command in in_turns(changes.before_queues()):
+        async for command in iter_yielding(changes.before_queues()):
             is_exchange = isinstance(command, commands.DeclareExchange)
             yield replace(command, placement=place) if is_exchange else command
-        async for queue in in_turns(self.queues.values()):
+        async for queue in iter_yielding(self.queues.values()):
             # A delay queue comes with its exchange.
             if queue.type != DELAY_QUEUE and queue.find_local(self._state) is None:
                 yield self._add_queue(queue, queue.vhost, queue.name, queue.type)
-        async for command in in_turns(changes.after_queues()):
+        async for command in iter_yielding(changes.after_queues()):
             yield command
 
     async def apply_checkpoints(self, lines: frozenset[bytes] | None) -> None:
         """Apply the ``checkpoints`` that were loaded before the poll of a complete round."""
         if lines is None or lines is self.applied_checkpoints:
             return
-        changes = await self._compare(encode_checkpoints(self._state), dict.fromkeys(sorted(lines)))
+        changes = await self._diff_definitions(encode_checkpoints(self._state), dict.fromkeys(sorted(lines)))
         # One can only fail if its virtual host has failed. A retry of that makes this method apply them again.
         await self.commit([*changes.before_queues(), *changes.after_queues()])
         self.applied_checkpoints = lines

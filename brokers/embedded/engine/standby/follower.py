@@ -33,7 +33,7 @@ from brokers.embedded.engine.core.queue.following import Cuts, LogHead, ReadPosi
 from brokers.embedded.engine.core.queue.source_entries import TERM_START, Cursor, Replicated
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.standby.replication import can_replicate, replicate
-from brokers.embedded.engine.management.confirmed_reads import in_turns
+from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
@@ -179,7 +179,7 @@ class Follower(SiteComponent):
         started_at, system_time = monotonic_s(), self._clock.system_time(self._peers.connections)
         poll = await self._poll(site)
         await self._adopt_clock(site, poll["report"].time - system_time, monotonic_s() - started_at)
-        await self._time_switchover(site, poll["report"])
+        await self._track_switchover(site, poll["report"])
         metadata = next((node for node in poll["nodes"] if node["definitions_version"]), None)
         if metadata is not None and metadata["definitions_version"] != self._definitions.version:
             self._needs_definitions = True
@@ -207,7 +207,7 @@ class Follower(SiteComponent):
         if cut is None or not await self._retire_obsolete(cut.round):
             return has_more
         if self._site.is_primary_rolled_back and not self._obsolete:
-            await self._record(site, {"is_primary_rolled_back": False})
+            await self._commit_site_changes(site, {"is_primary_rolled_back": False})
         await self._release_settlements(cut.deferring)
         await self._definitions.apply_checkpoints(cut.checkpoints)
         self._cut, self._stalled_since = cut, None
@@ -233,9 +233,9 @@ class Follower(SiteComponent):
         if mark < known:
             _log.warning("the primary was rolled back; the standby retains the messages that it has lost")
             self._cuts.require_later_poll(self._round)
-            await self._record(site, {"is_primary_rolled_back": True})
+            await self._commit_site_changes(site, {"is_primary_rolled_back": True})
             mark = await self._client().send(api.SiteMarkHistory(known, is_rollback_recorded=True))
-        await self._record(site, {"history_mark": mark})
+        await self._commit_site_changes(site, {"history_mark": mark})
         self._marked_at, self._has_unmarked_entries = self._scheduler.now(), False
 
     async def _poll(self, site: Site) -> api.Poll:
@@ -308,7 +308,7 @@ class Follower(SiteComponent):
         appends: dict[int, Append] = {}
         # The primary's answer does not refer to the positions that have changed since the poll.
         outdated, polled = set(self._unsent), (head for node in poll["nodes"] for head in node["heads"])
-        async for head, data in in_turns(split_entries(polled, poll["data"])):
+        async for head, data in iter_yielding(split_entries(polled, poll["data"])):
             heads[head.group] = head
             if head.group in self._positions and head.group not in self._copies:
                 appends[head.group] = self._plan_append(head, data, is_outdated=head.group in outdated)
@@ -329,7 +329,7 @@ class Follower(SiteComponent):
                 group in appends and appends[group].digest and group in self._positions and cursor is None
             )
             if is_refused or (cursor is not None and cursor.index == head.index and group in behind):
-                self._discontinue(group)
+                self._mark_target_obsolete(group)
         behind |= dict.fromkeys(sources.keys() - self._positions.keys(), "no-leader")
         behind |= dict.fromkeys(set(sources).difference(*self._led_groups.values()), "no-source-leader")
         behind |= dict.fromkeys(self._copies, "copying")
@@ -338,7 +338,7 @@ class Follower(SiteComponent):
     async def _release_settlements(self, read_before: dict[int, api.StandbyPosition]) -> None:
         """Apply the settlements that each source's target had read at the position ``read_before``."""
         appends = {}
-        async for group, before in in_turns(read_before.items()):
+        async for group, before in iter_yielding(read_before.items()):
             cursor = self._cursor(group)
             if cursor is not None and before.cursor is not None and before.group == self._targets[group]:
                 release = Replicated(cursor, release_through=before.cursor.index).encode()
@@ -352,7 +352,7 @@ class Follower(SiteComponent):
         cursor = self._cursor(head.group) or (Cursor(head.group, 0, 0, 0) if position.is_blank else None)
         if cursor is None:
             if head.promotion is None or not head.promotion.digest:
-                self._discontinue(head.group)
+                self._mark_target_obsolete(head.group)
                 return append
             # After a promotion of the other site, this queue may still equal its state at that time.
             start = Cursor(head.group, head.promotion.index, 0, head.promotion.checksum)
@@ -375,12 +375,12 @@ class Follower(SiteComponent):
             if position.is_blank:
                 self._start_copy(head.group)
             else:
-                self._discontinue(head.group)
+                self._mark_target_obsolete(head.group)
         return append
 
     # -- targets --------------------------------------------------------------------------------------
 
-    def _discontinue(self, source: int) -> None:
+    def _mark_target_obsolete(self, source: int) -> None:
         # Any cut that the target has not reached needs its replacement.
         self._obsolete.setdefault(self._targets[source], self._cuts.last_reached(source) + 1)
         self._needs_targets = True
@@ -414,13 +414,14 @@ class Follower(SiteComponent):
     async def _assign_targets(self) -> None:
         definitions = self._definitions
         pending: list[DefinitionCommand] = []
-        async for source in in_turns(definitions.queues.values()):
+        async for source in iter_yielding(definitions.queues.values()):
             if self._find_target(source) is None:
                 staging = definitions.find_staging(source)
                 pending += [*(() if staging is None else retire(staging)), definitions.add_staging(source)]
         await definitions.commit(pending)
         found = {
-            source.group: self._find_target(source) async for source in in_turns(definitions.queues.values())
+            source.group: self._find_target(source)
+            async for source in iter_yielding(definitions.queues.values())
         }
         targets = {group: target.group for group, target in found.items() if target is not None}
         for group, _ in targets.items() ^ self._targets.items():
@@ -520,10 +521,10 @@ class Follower(SiteComponent):
             copy = BaseSnapshotCopy(
                 source, position, self._client, self._standby_queues, lambda: self._alarms.blocked
             )
-            self._copies[group] = copy, asyncio.create_task(self._transfer(copy))
+            self._copies[group] = copy, asyncio.create_task(self._run_copy(copy))
             self._unsent.add(group)
 
-    async def _transfer(self, copy: BaseSnapshotCopy) -> None:
+    async def _run_copy(self, copy: BaseSnapshotCopy) -> None:
         async with self._transfers:
             await copy.run()
 
@@ -553,7 +554,7 @@ class Follower(SiteComponent):
             if self._positions[group].is_blank:
                 self._start_copy(group)
             else:
-                self._discontinue(group)
+                self._mark_target_obsolete(group)
         self._record_progress(dict.fromkeys(missing, "copying"))
         self._round += 1
         if not missing and await self._retire_obsolete(self._round) and not self._needs_definitions:
@@ -597,10 +598,10 @@ class Follower(SiteComponent):
         interval_s = min(PROGRESS_INTERVAL_S, (site.max_lag_s or inf) / 8)
         if self._scheduler.now() >= self._committed_at + interval_s or not site.synced_at:
             self._committed_at = self._scheduler.now()
-            await self._record(site, {"synced_at": polled_at})
+            await self._commit_site_changes(site, {"synced_at": polled_at})
             self._is_acknowledged = True
 
-    async def _record(self, site: Site, changes: dict[str, object]) -> None:
+    async def _commit_site_changes(self, site: Site, changes: dict[str, object]) -> None:
         """Commit ``changes``, unless the role or the epoch has changed since the round started with ``site``."""
         await self._change_site(
             self._site if (self._site.role, self._site.epoch) == (site.role, site.epoch) else site, changes
@@ -611,12 +612,12 @@ class Follower(SiteComponent):
         offset_ms -= int(duration_s * 500)  # The primary read its clock at some time during the poll.
         known_ms, error_ms = site.clock_offset_ms, CLOCK_TOLERANCE_MS + duration_s * 500
         if known_ms is None or abs(offset_ms - known_ms) > error_ms:
-            await self._record(site, {"clock_offset_ms": offset_ms})
+            await self._commit_site_changes(site, {"clock_offset_ms": offset_ms})
         self.progress = replace(
             self.progress, clock_skew_s=round((self._site.clock_offset_ms or 0) / 1000, 1)
         )
 
-    async def _time_switchover(self, site: Site, report: SiteReport) -> None:
+    async def _track_switchover(self, site: Site, report: SiteReport) -> None:
         """Track whether the primary has stopped for a switchover, and decline one that takes too long."""
         if not site_pair.is_handed_over(site, report):
             self._stopped_since = None

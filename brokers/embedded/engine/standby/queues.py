@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE
 from brokers.embedded.engine.core.queue.intervals import count_positions
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
-from brokers.embedded.engine.management.confirmed_reads import in_turns
+from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.standby.base import SiteComponent
 
@@ -64,7 +64,7 @@ class StandbyQueues(SiteComponent):
     async def do_site_append_here(self, command: api.SiteAppendHere) -> list[api.StandbyPosition]:
         offset = count = 0
         pending: list[tuple[QueueReplica, QueueLeader]] = []
-        async for append in in_turns(command.appends):
+        async for append in iter_yielding(command.appends):
             payloads = []
             for size in append.sizes:
                 payloads.append(command.data[offset : offset + size])
@@ -82,7 +82,9 @@ class StandbyQueues(SiteComponent):
         while True:
             pending = [(replica, leader) for replica, leader in pending if replica.leader is leader]
             positions += [
-                _position(replica) async for replica, leader in in_turns(pending) if _is_idle(replica, leader)
+                _position(replica)
+                async for replica, leader in iter_yielding(pending)
+                if _is_idle(replica, leader)
             ]
             reported = {position.group for position in positions}
             pending = [(replica, leader) for replica, leader in pending if replica.group not in reported]

@@ -130,7 +130,7 @@ class SiteApi(SiteComponent):
             self._site_client = SiteClient(*settings, has_tls=self._credentials.tls is not None)
         return self._site_client
 
-    async def _exchange(self) -> SiteReport:
+    async def _exchange_reports(self) -> SiteReport:
         """Exchange reports with the other site, and return its report. Raises ControlError."""
         site, client = self._site, self._client()
         if not site.key or site.is_rehearsal:
@@ -141,25 +141,29 @@ class SiteApi(SiteComponent):
             epoch, client.revoked_in_epoch = client.revoked_in_epoch, None
             if epoch is None:
                 raise
-            await self._update(site.key, lambda current: site_pair.react_to_revocation(current, epoch))
+            await self._commit_reaction(
+                site.key, lambda current: site_pair.react_to_revocation(current, epoch)
+            )
             raise conflict(
                 "the other site has detached or replaced this one; to pair a fenced site again, run 'mqconsole "
                 "standby invite' there, and 'mqconsole standby follow' here"
             ) from error
-        await self._react(report, site.key, site.version)
+        await self._handle_site_report(report, site.key, site.version)
         return report
 
     async def do_site_exchange(self, command: api.SiteExchange) -> SiteReport:
         self._require_lease()
-        await self._react(command.report, self._site.key)
+        await self._handle_site_report(command.report, self._site.key)
         return await self._report()
 
-    async def _react(self, report: SiteReport, key: str, asked_in_version: int | None = None) -> None:
+    async def _handle_site_report(
+        self, report: SiteReport, key: str, asked_in_version: int | None = None
+    ) -> None:
         if report.cluster == self._state.cluster:
             raise conflict("the address of the other site leads to this cluster, or to a copy of its data")
         self._contact, self._guard.other_report = (report, monotonic_s()), (key, report)
         is_acknowledged = monotonic_s() - self._guard.acknowledged_at < api.MIN_MAX_LAG_S / 2
-        await self._update(
+        await self._commit_reaction(
             key,
             lambda site: site_pair.react(
                 site,
@@ -170,7 +174,7 @@ class SiteApi(SiteComponent):
             ),
         )
 
-    async def _update(self, key: str, react: Callable[[Site], Changes]) -> None:
+    async def _commit_reaction(self, key: str, react: Callable[[Site], Changes]) -> None:
         """Commit the reaction to an answer of the site that has ``key``, unless that site was replaced since."""
         while (site := self._site).key == key != "" and (changes := react(site)):
             try:
@@ -184,9 +188,9 @@ class SiteApi(SiteComponent):
                 break
         self._guard.knows_role = True
 
-    async def _try_exchange(self) -> None:
+    async def _try_exchange_reports(self) -> None:
         try:
-            await self._exchange()
+            await self._exchange_reports()
             self._contact_problem = ""
         except ControlError as error:
             if not self._contact_problem:
@@ -198,7 +202,7 @@ class SiteApi(SiteComponent):
         if self._site.key and self._site.is_writable and not self._site.is_rehearsal:
             try:
                 async with asyncio.timeout(STARTUP_CONTACT_TIMEOUT_S):
-                    await self._try_exchange()
+                    await self._try_exchange_reports()
             except TimeoutError:
                 _log.warning("the other site has not answered; it may have been promoted")
         self._guard.knows_role = not self._guard.is_in_doubt()
@@ -218,7 +222,7 @@ class SiteApi(SiteComponent):
     async def keep_contact(self) -> None:
         site = self._site
         if self._is_coordinator and site.key and not site.is_rehearsal:
-            await self._try_exchange()
+            await self._try_exchange_reports()
         await self._guard.wait_for_change(site.version, CONTACT_INTERVAL_S)
 
     async def follow(self) -> None:
@@ -485,7 +489,7 @@ class SiteApi(SiteComponent):
         if self._site.role == "standby" and command.invitation is None:
             await self._client().send(api.StandbySwitchover(command.epoch))
             return
-        other = await self._exchange()  # Afterward, this site has to reach the other one.
+        other = await self._exchange_reports()  # Afterward, this site has to reach the other one.
         site_pair.require_format(other.format, await self._report(), "switch over")
         site = await self._current_site(*SOURCE_ROLES, action="switch over")
         if site.role != "primary" or site.epoch != command.epoch:
@@ -537,7 +541,7 @@ class SiteApi(SiteComponent):
 
     async def do_standby_stranded(self, command: api.StandbyStranded) -> list[StrandedQueue]:
         await self._current_site("fenced", action="list the stranded messages")
-        if (other := await self._exchange()).role != "primary":
+        if (other := await self._exchange_reports()).role != "primary":
             raise conflict(f"cannot rejoin: the other site is {other.role}, not the primary")
         theirs = {item[1:4]: item.term_history for item in await self._client().send(api.SiteTermHistories())}
         firsts = {

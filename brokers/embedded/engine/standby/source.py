@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import encode_
 from brokers.embedded.engine.core.metadata.site_pair import SOURCE_ROLES
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import LeaderQueue
-from brokers.embedded.engine.management.confirmed_reads import in_turns
+from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.management.log_source import LogSource, Reader
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.site_guard import monotonic_s
@@ -94,7 +94,9 @@ class SourceApi(SiteComponent):
         state, compressor = self._state, zlib.compressobj(1)
         version, next_group = self._definitions_version, state.next_group
         sections: list[Iterable[bytes]] = [encode_queues(state), [b""], encode_definitions(state)]
-        parts = [compressor.compress(line + b"\n") for lines in sections async for line in in_turns(lines)]
+        parts = [
+            compressor.compress(line + b"\n") for lines in sections async for line in iter_yielding(lines)
+        ]
         return {"version": version, "next_group": next_group, "data": b"".join(parts) + compressor.flush()}
 
     async def do_site_mark_history(self, command: api.SiteMarkHistory) -> int:

@@ -58,7 +58,7 @@ class GroupLog:
     damaged_from: int | None = None
     """The first index lost to corruption. Cleared when the group is repaired."""
     is_damage_logged: bool = False
-    """Whether the log has a ``DAMAGED`` record for the group."""
+    """True if the log has a ``DAMAGED`` record for the group."""
 
     def lowest_index(self) -> int:
         """Return the lowest entry index, or ``last + 1`` if there are no entries."""

@@ -46,7 +46,7 @@ class LogStats(NamedTuple):
     syncs: int
     average_sync: float
     full: bool
-    """Whether the disk is full: writes are blocked, or the next segment cannot be preallocated."""
+    """True if the disk is full: writes are blocked, or the next segment cannot be preallocated."""
     failed: bool
     deleted_bytes: int
     """The space of deleted segments that is not free yet. ``bytes`` excludes it."""

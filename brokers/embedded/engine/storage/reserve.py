@@ -26,7 +26,7 @@ class ReserveFile:
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether less than a full segment is allocated."""
+        """True if less than a full segment is allocated."""
         return self._allocated_bytes < self.size
 
     def fill(self) -> None:

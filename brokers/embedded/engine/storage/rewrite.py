@@ -86,7 +86,9 @@ class SegmentRewriter:
                 self._writer.check_open()
                 # An empty request acts as a barrier: the swap runs only after all earlier appends are
                 # durable.
-                self._writer.enqueue(WriteRequest([], 0, None, time.monotonic(), self._swap))
+                self._writer.enqueue(
+                    WriteRequest([], 0, None, time.monotonic(), self._install_compacted_file)
+                )
         except BaseException:
             for path in (self._copy_file, *(path for path, _ in self._files)):
                 path.unlink(missing_ok=True)
@@ -173,7 +175,7 @@ class SegmentRewriter:
 
     # The methods below run on the writer thread.
 
-    def _swap(self) -> None:
+    def _install_compacted_file(self) -> None:
         """Replace the last source segment with the compacted file, unless a source is corrupt or being deleted."""
         catalog, target = self._catalog, self._target
         with catalog.lock:

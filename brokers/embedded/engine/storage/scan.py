@@ -47,7 +47,7 @@ class ScanResult(NamedTuple):
     end: int
     """The end offset of the synced records. Any data after it is a torn tail."""
     is_sealed: bool
-    """Whether the segment ends with an ``END`` record, which proves that it was not truncated."""
+    """True if the segment ends with an ``END`` record, which proves that it was not truncated."""
     records: list[ScannedRecord]
     is_intact: bool
     """False if any checksum before ``end`` failed, even if nothing was lost."""

@@ -72,7 +72,7 @@ class Segment:
         self.repaired_groups: set[int] = set()
         """Groups with a ``REPAIRED`` record in this segment."""
         self.has_unidentified_loss = False
-        """Whether corruption has destroyed records of this segment that cannot be identified."""
+        """True if corruption has destroyed records of this segment that cannot be identified."""
 
     def create_handle(self, fd: int, index: Index) -> SegmentHandle:
         """Wrap ``fd`` in a handle that takes ownership of it, and track the handle in ``readers``."""

@@ -95,7 +95,7 @@ class Writer:
         """The active segment accepts no further requests beyond this size."""
         self._busy_since: float | None = None
         self.is_disk_full = False
-        """Whether writes are blocked by a full disk, or the next segment cannot be preallocated."""
+        """True if writes are blocked by a full disk, or the next segment cannot be preallocated."""
         self.is_disk_low = False
         self.deleted_files = DeletedFiles()
         self.failure: Exception | None = None

@@ -87,7 +87,10 @@ class Exposition:
             name, bounds = prefix + histogram.name, [*map(floatToGoString, (*histogram.bounds, inf))]
             for obj, labels in objects:
                 if (buckets := histogram.value(obj)) is not None:
-                    add, valid = self._family(name, histogram.help, histogram.type).add_sample, _valid(labels)
+                    add, valid = (
+                        self._family(name, histogram.help, histogram.type).add_sample,
+                        _escape_invalid_utf8(labels),
+                    )
                     for bound, count in zip(bounds, accumulate(buckets.counts), strict=True):
                         add(f"{name}_bucket", {**valid, "le": bound}, count)
                     add(f"{name}_count", valid, sum(buckets.counts))
@@ -95,7 +98,7 @@ class Exposition:
 
     def add_sample(self, name: str, help: str, value: float, labels: Labels, type: str = GAUGE) -> None:
         """Add one sample. The name of a counter must end with ``_total``."""
-        self._family(name, help, type).add_sample(name, _valid(labels), value)
+        self._family(name, help, type).add_sample(name, _escape_invalid_utf8(labels), value)
 
     def _family(self, name: str, help: str, type: str) -> Metric:
         if name not in self._families:
@@ -118,6 +121,6 @@ class Exposition:
         return encoder(self), content_type
 
 
-def _valid(labels: Labels) -> dict[str, str]:
+def _escape_invalid_utf8(labels: Labels) -> dict[str, str]:
     """Escape label values that are not valid UTF-8, so that one such name does not fail the whole scrape."""
     return {label: text.encode("utf-8", "backslashreplace").decode() for label, text in labels.items()}

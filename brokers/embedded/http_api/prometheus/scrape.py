@@ -52,17 +52,17 @@ from brokers.embedded.http_api.prometheus.site import ROLE_METRICS, SITE_METRICS
 Client = TypeVar("Client", Connection, Channel)
 
 CLUSTER_PREFIX: Final = "rabbitmq_cluster_"
-LINK_UP: Final = 3
+PEER_STATE_UP: Final = 3
 """The value of ``erlang_vm_dist_node_state`` for an established link."""
 _UNREACHABLE_PEERS: Final = ExportedMetric[Collection[Node]](
     "unreachable_cluster_peers_count",
     "Cluster members that this node cannot reach",
     lambda peers: sum(peer.state == "down" for peer in peers),
 )
-_PEER_LINK: Final = ExportedMetric[Node](
+_PEER_STATE: Final = ExportedMetric[Node](
     "erlang_vm_dist_node_state",
     "3 for each peer that this node reaches (named for compatibility with RabbitMQ)",
-    lambda peer: None if peer.state == "down" else LINK_UP,
+    lambda peer: None if peer.state == "down" else PEER_STATE_UP,
 )
 # A virtual host has no process of its own: it runs whenever its node does.
 _VHOST_STATUS: Final = ExportedMetric[Node](
@@ -144,7 +144,7 @@ class NodeExporter(Exporter):
         self._exposition.add(CONSOLE_PREFIX, EXTRA_METRICS, self._nodes())
         self._exposition.add(RABBITMQ_PREFIX, [_UNREACHABLE_PEERS], [(self._peers, {})])
         links = [(peer, {"peer": self._names.public(peer.name)}) for peer in self._peers]
-        self._exposition.add("", [_PEER_LINK], links)
+        self._exposition.add("", [_PEER_STATE], links)
         site = self._gateway.call(api.StandbyStatus())
         self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(site.role, {})])
         self._exposition.add(CONSOLE_PREFIX, SITE_METRICS, [(site, {})])

@@ -111,7 +111,7 @@ def check_certificates(request: Request, within: str, unit: str) -> Response:
 # -- the node -----------------------------------------------------------------------------------------
 
 
-def _outage(overview: api.Overview, name: str) -> str | None:
+def _unavailable_reason(overview: api.Overview, name: str) -> str | None:
     """Return the reason why a node cannot serve clients, or None if it can."""
     node = parse_row(Node, find_node(overview, name))
     if not node.running:
@@ -123,7 +123,7 @@ def _outage(overview: api.Overview, name: str) -> str | None:
 
 def _service_problem(overview: api.Overview, name: str) -> str | None:
     is_draining = find_node(overview, name)["state"] == "draining"
-    return _outage(overview, name) or (
+    return _unavailable_reason(overview, name) or (
         f"{name} is in maintenance mode or shutting down" if is_draining else None
     )
 
@@ -173,7 +173,7 @@ def check_active_site(cluster: Gateway) -> Response:
 def check_vhosts(request: Request) -> Response:
     """Check the virtual hosts, which have no processes of their own and are down together with their node."""
     overview = request.cluster.call(api.GetOverview())
-    if _outage(overview, request.cluster.node) is None:
+    if _unavailable_reason(overview, request.cluster.node) is None:
         return _passed()
     down = sorted(filter(request.user.can_monitor, overview["exchanges"]))
     return _failed("Some virtual hosts are down", **{"virtual-hosts": down})
@@ -204,7 +204,7 @@ def check_node(request: Request, name: str | None = None) -> Response:
     """Check that a node is running and has no resource alarm and no data loss."""
     overview = request.cluster.call(api.GetOverview())
     name = request.cluster.names.internal(name or request.cluster.node)
-    if (problem := _outage(overview, name)) is not None:
+    if (problem := _unavailable_reason(overview, name)) is not None:
         return _failed(problem)
     if groups := find_node(overview, name).get("data_loss"):
         damaged = [row for row in request.cluster.snapshot()["queues"] if str(row["group"]) in groups]

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import TypeVar
 
-from brokers.adapters.entries import PAUSE_FIELD, MessageBlock
+from brokers.adapters.entries import EXPORTED_PAUSE_FIELD, MessageBlock
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.errors import BackupError
@@ -133,7 +133,9 @@ def _finish_backup(
     definitions = archive.definitions(point)
     if pauses := {row.key: row.pause for row in backup.queues.filter(pause__isnull=False)}:
         queues = [
-            {**row, PAUSE_FIELD: pause} if (pause := pauses.get((row["vhost"], row["name"]))) else row
+            {**row, EXPORTED_PAUSE_FIELD: pause}
+            if (pause := pauses.get((row["vhost"], row["name"])))
+            else row
             for row in definitions["queues"]
         ]
         definitions = {**definitions, "queues": queues}

@@ -17,7 +17,7 @@ from brokers.adapters.definition_items import (
     format_items,
     items_of,
 )
-from brokers.adapters.entries import PAUSE_FIELD
+from brokers.adapters.entries import EXPORTED_PAUSE_FIELD
 from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.manifest import SavedQueue
 from brokers.features.backups.renaming import Renaming
@@ -35,7 +35,9 @@ from brokers.text.translatable import gettext as _
 
 ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"})
 """The sections that grant access, which an administrator may have revoked since the backup."""
-INCONCLUSIVE_FIELDS: Final = frozenset({"password_hash", "hashing_algorithm", "description", PAUSE_FIELD})
+INCONCLUSIVE_FIELDS: Final = frozenset(
+    {"password_hash", "hashing_algorithm", "description", EXPORTED_PAUSE_FIELD}
+)
 """Fields whose difference is no conflict.
 
 Hashes are salted, each broker has its own text for "/", and an operator may pause a queue for the restore.
@@ -137,11 +139,13 @@ class DefinitionsToRestore:
     @cached_property
     def creatable(self) -> list[Item]:
         """The missing definitions that the cluster supports, in the form in which it would create them."""
-        supported = self._adapted.keys() - {omission.item for omission in self.omissions if omission.is_whole}
-        return [self._adapted[item] for item in self.absent if item in supported]
+        supported = self._adapted_items.keys() - {
+            omission.item for omission in self.omissions if omission.is_whole
+        }
+        return [self._adapted_items[item] for item in self.absent if item in supported]
 
     @cached_property
-    def _adapted(self) -> dict[Item, Item]:
+    def _adapted_items(self) -> dict[Item, Item]:
         # The type of a queue can depend on its virtual host, so all items are converted together.
         return {item: item for item in items_of(self._content.adapt_definitions(definitions_of(self.wanted)))}
 
@@ -150,7 +154,7 @@ class DefinitionsToRestore:
         """The definitions that exist in the cluster with other values, and the names of the differing fields."""
         # A queue that names no type matches an existing queue of any type.
         expected = (
-            item if item.section == "queues" else self._adapted.get(item, item) for item in self.wanted
+            item if item.section == "queues" else self._adapted_items.get(item, item) for item in self.wanted
         )
         return compare(expected, self.cluster[1])[1] if self._is_requested else {}
 

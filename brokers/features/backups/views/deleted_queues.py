@@ -56,12 +56,12 @@ class RestoreQueueView(OperationView):
     has_live_preview = True
 
     @cached_property
-    def _deletion(self) -> DeletedQueue | None:
+    def _deleted_queue(self) -> DeletedQueue | None:
         return self.cluster.deleted_queues().filter(**self.names).first()
 
     @property
     def _default_second(self) -> int | None:
-        return None if self._deletion is None else math.floor(self._deletion.last_archived)
+        return None if self._deleted_queue is None else math.floor(self._deleted_queue.last_archived)
 
     def clean_at(self, form: QueryDict) -> float | None:
         # The field holds whole seconds. Its initial value stands for the exact last archived time.
@@ -70,4 +70,4 @@ class RestoreQueueView(OperationView):
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         default = "" if self._default_second is None else format_timestamp(self._default_second)
-        return {"deletion": self._deletion, "at": form.get("at", default)}
+        return {"deletion": self._deleted_queue, "at": form.get("at", default)}

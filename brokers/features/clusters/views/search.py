@@ -331,7 +331,7 @@ class MessageSearchView(ClusterView):
 
     @property
     def _is_continuation(self) -> bool:
-        """Whether the response updates a table that has the rows of the earlier responses."""
+        """True if the response updates a table that has the rows of the earlier responses."""
         return "name" in self.request.GET and self.in_dialog
 
     def audit_message_access(self) -> None:

@@ -341,7 +341,9 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
         warnings += tuple(sample.warnings(cluster))
         origins = [queue.name] if target.vhost == queue.vhost else []
         resolved = resolved.replace(
-            **destination_params(_loads(cluster, target, sample, matches.bytes), sample, origins)
+            **destination_params(
+                _estimate_volume_by_queue(cluster, target, sample, matches.bytes), sample, origins
+            )
         )
         lines, risks = _replay_lines(matches, params), risks_of_alterations(matches.summary.alterations)
         filters = tuple(_replay_filters(params))
@@ -549,7 +551,7 @@ def _destinations(cluster: Cluster, params: ReplayParameters) -> Destinations:
     return Destinations(cluster, replay_target(params).vhost, params)
 
 
-def _loads(
+def _estimate_volume_by_queue(
     cluster: Cluster, target: ReplayTarget, sample: Sample, total_bytes: int
 ) -> dict[str, MessageVolume]:
     if target.queue is not None:

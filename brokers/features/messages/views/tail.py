@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from django.http import QueryDict
 
 from brokers.adapters.interfaces.tails import TailKind, TailSource
-from brokers.features.messages.tail_session import TailSession, TailStatus
+from brokers.features.messages.tail_reader import TailReader, TailStatus
 from brokers.framework.live.locale import Locale
 from brokers.framework.live.page import AppendOnlyList, Context, Page
 from brokers.framework.live.state import State
@@ -28,7 +28,7 @@ class TailPage(Page):
     changes_with = ("tick",)
     kind: ClassVar[TailKind]
 
-    _session: TailSession | None = None
+    _reader: TailReader | None = None
     search_error = ""
 
     def clean(self, query: QueryDict) -> dict[str, str]:
@@ -61,15 +61,15 @@ class TailPage(Page):
     def on_subscribed(self, refresh: Callable[[], None], locale: Locale) -> None:
         if self.is_started:
             user_id = self.cluster.principal.user.pk if self.cluster.principal else None
-            self._session = TailSession(self.cluster.adapter(), self.source, user_id, locale, refresh)
-            self._session.start()
+            self._reader = TailReader(self.cluster.adapter(), self.source, user_id, locale, refresh)
+            self._reader.start()
 
     def on_unsubscribed(self) -> None:
-        if self._session is not None:
-            self._session.stop()
+        if self._reader is not None:
+            self._reader.stop()
 
     def context(self, state: State) -> dict[str, Any]:
-        status = self._session.status if self._session else TailStatus()
+        status = self._reader.status if self._reader else TailStatus()
         return {
             **self.names,
             "search": self.source.search,
@@ -78,7 +78,7 @@ class TailPage(Page):
         }
 
     def appended(self, context: Context) -> AppendOnlyList | None:
-        return AppendOnlyList("messages/tail/_incoming.html", self._session.rows) if self._session else None
+        return AppendOnlyList("messages/tail/_incoming.html", self._reader.rows) if self._reader else None
 
 
 class QueueTailPage(TailPage):

@@ -57,7 +57,7 @@ from brokers.features.moves.shovels import (
     QUEUE_TYPES,
     MoveParameters,
     MoveQueueParameters,
-    ShovelLink,
+    ShovelBridge,
     choose_shovel_cluster,
     conflicting_move,
 )
@@ -90,15 +90,15 @@ class Move(MessageTransfer[AnyMove]):
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
 
     def halt(self, cluster: Cluster, job: Job[AnyMove]) -> None:
-        ShovelLink.from_params(cluster, job.params).close()
+        ShovelBridge.from_params(cluster, job.params).close()
 
     def compare_counts(
         self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]
     ) -> Iterable[CountComparison]:
-        return count_moved_messages(ShovelLink.from_params(cluster, params), params, result)
+        return count_moved_messages(ShovelBridge.from_params(cluster, params), params, result)
 
     def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
-        return describe_incomplete_moves(ShovelLink.from_params(cluster, params), result)
+        return describe_incomplete_moves(ShovelBridge.from_params(cluster, params), result)
 
 
 def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
@@ -108,7 +108,7 @@ def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.
     raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
 
 
-def _plan_values(row: models.Cluster, link: ShovelLink, messages: int) -> dict[str, Any]:
+def _plan_values(row: models.Cluster, link: ShovelBridge, messages: int) -> dict[str, Any]:
     """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
     return {
         "cluster": link.target_name,
@@ -133,7 +133,7 @@ def _with_duplicates_notice(summary: str, result: Mapping[str, Any]) -> str:
 
 
 def _with_inspection(
-    plan: Plan[AnyMove], row: models.Cluster, link: ShovelLink, queues: Sequence[Queue]
+    plan: Plan[AnyMove], row: models.Cluster, link: ShovelBridge, queues: Sequence[Queue]
 ) -> Plan[AnyMove]:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
@@ -166,7 +166,7 @@ def _with_inspection(
     )
 
 
-def _planned_sources(link: ShovelLink, params: MoveParameters, names: Sequence[str]) -> list[Queue]:
+def _planned_sources(link: ShovelBridge, params: MoveParameters, names: Sequence[str]) -> list[Queue]:
     """Return the source queues with exact counts, and with exact sizes if the plan inspected all messages."""
     sources = []
     for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
@@ -218,7 +218,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         spec = TargetQueueSpec.for_queue(
             queue, cluster.topology(), target_cluster, resolved.to_vhost, resolved.type
         )
-        link = ShovelLink(cluster, other, resolved)
+        link = ShovelBridge(cluster, other, resolved)
         refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
         [queue] = cluster.recount_all([queue])
         values = _plan_values(row, link, queue.messages or 0)
@@ -247,7 +247,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
     ) -> Iterable[Transfer]:
-        link = ShovelLink.from_params(cluster, params)
+        link = ShovelBridge.from_params(cluster, params)
         for source in _planned_sources(link, params, [params.name]):
             spec = TargetQueueSpec.for_queue(
                 source, cluster.topology(), link.target, link.target_vhost, params.type
@@ -258,7 +258,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
             yield from describe_transfers(link, params, [pair], new_exchanges=exchanges).values()
 
     def steps(self, cluster: Cluster, job: Job[MoveQueueParameters]) -> Generator[Step, None, dict[str, Any]]:
-        name, link = job.params.name, ShovelLink.from_params(cluster, job.params)
+        name, link = job.params.name, ShovelBridge.from_params(cluster, job.params)
         if not job.cursor:
             queue = cluster.queue(link.source_vhost, name)
             spec = TargetQueueSpec.for_queue(
@@ -291,7 +291,7 @@ COPIED_PARAMETER_COMPONENTS: Final = frozenset({"operator_policy", "vhost-limits
 class MoveVHost(Move[MoveParameters]):
     """Moves a virtual host's definitions and messages to another cluster.
 
-    The plan sets ``names``, the queues to move, and the parameters that ``ShovelLink`` needs.
+    The plan sets ``names``, the queues to move, and the parameters that ``ShovelBridge`` needs.
     """
 
     name: ClassVar[str] = "move-vhost"
@@ -311,7 +311,7 @@ class MoveVHost(Move[MoveParameters]):
         if vhost not in [item.name for item in cluster.administration().vhosts()]:
             raise NotFound(_("Virtual host %s does not exist.") % vhost)
         resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
-        link = ShovelLink(cluster, other, resolved)
+        link = ShovelBridge(cluster, other, resolved)
         queues = _queues(cluster, vhost)
         moving = [queue for queue in queues if not move_refusal(queue)]
         if len(moving) > MAX_MOVED_QUEUES:
@@ -376,7 +376,7 @@ class MoveVHost(Move[MoveParameters]):
         return _with_inspection(plan, row, link, moving)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:
-        link = ShovelLink.from_params(cluster, params)
+        link = ShovelBridge.from_params(cluster, params)
         content, topology = link.target.content(), link.target.topology()
         definitions = content.adapt_definitions(
             vhost_definitions(cluster, link.source_vhost, link.target, params.type)
@@ -415,7 +415,7 @@ class MoveVHost(Move[MoveParameters]):
                 yield Transfer(emptied, after[queue.key], queue.messages, queue.bytes, before[queue.key])
 
     def steps(self, cluster: Cluster, job: Job[MoveParameters]) -> Generator[Step, None, dict[str, Any]]:
-        link = ShovelLink.from_params(cluster, job.params)
+        link = ShovelBridge.from_params(cluster, job.params)
         cursor = {"queues": len(job.params.names), **job.cursor}
         if "conflicts" not in cursor:
             exported = vhost_definitions(cluster, link.source_vhost, link.target, job.params.type)
@@ -433,7 +433,7 @@ class MoveVHost(Move[MoveParameters]):
     def other_problems(
         self, cluster: Cluster, params: MoveParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        link = ShovelLink.from_params(cluster, params)
+        link = ShovelBridge.from_params(cluster, params)
         yield from super().other_problems(cluster, params, result)
         for definition in _missing_definitions(link, params):
             yield _("Missing at the destination: %s.") % definition
@@ -453,7 +453,7 @@ class MoveVHost(Move[MoveParameters]):
         return _with_duplicates_notice(text, result)
 
 
-def _missing_definitions(link: ShovelLink, params: MoveParameters) -> list[str]:
+def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str]:
     """Read the definitions of the destination back, and return all those of the source that it lacks."""
     content = link.target.content()
     wanted = content.adapt_definitions(

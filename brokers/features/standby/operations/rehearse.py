@@ -91,17 +91,19 @@ class Rehearse(BackgroundOperation[Parameters]):
             for _poll in throttle(PROGRESS_INTERVAL_S, scratch.wait_until_ready()):
                 yield step(0, _("starting a temporary cluster"))
             status = _promotable_status(cluster)
-            definitions_before, before = _definitions(cluster), _contents(cluster)
+            definitions_before, before = (_replicated_definitions(cluster), _list_unsettled(cluster))
             started_at = time.monotonic()
             copy.standby().follow(cluster.standby().invite(rehearsal=True)["invitation"])
             for note in wait_until_promotable(copy):
                 yield step(1, note)
             copy_s = time.monotonic() - started_at
             # The copy is compared before its promotion, which starts the TTLs, limits and delays.
-            copied = _contents(copy)
+            copied = _list_unsettled(copy)
             problems = [
-                *_compare_definitions(definitions_before, _definitions(copy), _definitions(cluster)),
-                *_compare_counts(before, copied, _contents(cluster)),
+                *_compare_definitions(
+                    definitions_before, _replicated_definitions(copy), _replicated_definitions(cluster)
+                ),
+                *_compare_counts(before, copied, _list_unsettled(cluster)),
             ]
             for key in throttle(PROGRESS_INTERVAL_S, _read_messages(copy, copied, problems)):
                 yield step(2, _("reading %s") % queue_name(*key[:2]))
@@ -151,8 +153,8 @@ def _promotable_status(cluster: Cluster) -> SiteStatus:
     return status
 
 
-def _definitions(cluster: Cluster) -> Definitions:
-    """Return the definitions that are replicated. The queues that a rollback has left belong to one site."""
+def _replicated_definitions(cluster: Cluster) -> Definitions:
+    """Return the replicated definitions, which exclude the virtual hosts that exist on only one site."""
     return definitions_of(
         item
         for item in items_of(for_backup(cluster.content().definitions()[1]))
@@ -160,7 +162,7 @@ def _definitions(cluster: Cluster) -> Definitions:
     )
 
 
-def _contents(cluster: Cluster) -> Contents:
+def _list_unsettled(cluster: Cluster) -> Contents:
     """Return the positions of the unsettled messages in each queue and delayed exchange."""
     cut = take_consistent_cut(cluster, cluster.snapshot().queues, cluster.content(), BackupScope(None))
     if names := [queue_name(*source.key[:2]) for source in cut.unavailable]:
@@ -192,7 +194,7 @@ def _compare_counts(before: Contents, copied: Contents, after: Contents) -> Iter
         if (new := after.get(key)) is not None and new.uid == old.uid:
             count = _count(copied[key]) if key in copied else 0
             if not _count(new, old.end) <= count <= _count(old) + new.end - old.end:
-                yield _mismatch(key, count, _count(new))
+                yield _describe_mismatch(key, count, _count(new))
 
 
 def _read_messages(copy: Cluster, copied: Contents, problems: list[str]) -> Iterator[SourceKey]:
@@ -203,7 +205,7 @@ def _read_messages(copy: Cluster, copied: Contents, problems: list[str]) -> Iter
             count += len(block.ends)
             yield key
         if count != _count(queue):
-            problems.append(_mismatch(key, count, _count(queue)))
+            problems.append(_describe_mismatch(key, count, _count(queue)))
 
 
 def _probe_target(queues: Iterable[Queue]) -> Queue | None:
@@ -218,7 +220,7 @@ def _compare_promoted(copy: Cluster, copied: Contents, target: Queue | None) -> 
 
     Streams and delayed exchanges have no counters for the messages that they discard or release.
     """
-    promoted = _contents(copy)
+    promoted = _list_unsettled(copy)
     for queue in copy.snapshot().queues:
         if queue.type == "stream" or queue.key not in copied or queue.key not in promoted:
             continue
@@ -226,10 +228,10 @@ def _compare_promoted(copy: Cluster, copied: Contents, target: Queue | None) -> 
         if (count := _count(promoted[queue.key])) < expected:
             counts = copy.recount(queue).counts
             if count + sum(counts.get(name, 0) for name in REMOVAL_COUNTERS) < expected:
-                yield _mismatch(queue.key, count, expected)
+                yield _describe_mismatch(queue.key, count, expected)
 
 
-def _mismatch(key: SourceKey, count: int, expected: int) -> str:
+def _describe_mismatch(key: SourceKey, count: int, expected: int) -> str:
     return _("The copy of %(queue)s has %(messages)s instead of %(expected)s.") % {
         "queue": queue_name(*key[:2]),
         "messages": plurals.messages(count),

@@ -60,7 +60,7 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: RejoinParameters) -> Plan[RejoinParameters]:
         status = cluster.standby().status()
-        refuse_if(_refusal(status))
+        refuse_if(_rejection_reason(status))
         stranded = cluster.standby().stranded()
         params = params.replace(epoch=status.epoch, stranded=[asdict(queue) for queue in stranded])
         basis = {"epoch": status.epoch, "messages": sum(queue.messages for queue in stranded)}
@@ -105,7 +105,7 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         status = standby.status()
         # An earlier attempt may have been interrupted after the site had rejoined.
         if status.role == "fenced" or not cursor.get("is_checked"):
-            refuse_if(_refusal(status))
+            refuse_if(_rejection_reason(status))
             _check_all_saved(params, status, standby.stranded())
             yield Step({**cursor, "is_checked": True}, note=_("rejoining"))
             standby.rejoin(cursor.get("messages", 0))
@@ -150,7 +150,7 @@ def _may_be_fenced_soon(status: SiteStatus) -> bool:
     return status.role == "primary" and status.other_site is not None and not status.other_site.is_connected
 
 
-def _refusal(status: SiteStatus) -> str:
+def _rejection_reason(status: SiteStatus) -> str:
     if status.other_site is not None and _may_be_fenced_soon(status):
         return _(
             "This site still acts as the primary, because it has no contact with the other site (%s). Restore "

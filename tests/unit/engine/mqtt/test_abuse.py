@@ -178,7 +178,7 @@ def test_a_slowly_sent_packet_is_not_copied_again_and_again() -> None:
 
 def test_the_recipients_of_a_broadcast_are_found_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copies, "MAX_CACHED_RECIPIENTS", 1)
-    monkeypatch.setattr(copies, "_group", group := Mock(return_value=[]))
+    monkeypatch.setattr(copies, "_group_by_recipient", group := Mock(return_value=[]))
     node, proxy = Node(), Mock()
     connect(node, "#")
     (proxy.name,) = node.metadata.state.vhosts["/"].mqtt.tries

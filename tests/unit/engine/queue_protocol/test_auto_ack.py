@@ -102,7 +102,7 @@ def test_get_is_answered_again_when_its_reply_was_lost(no_ack: bool) -> None:
         assert world.step()
     world.wire.clear()
     assert world.leader is not None
-    world.leader.start_session(2)
+    world.leader.start_handshake(2)
     world.settle()
     [delivery] = deliveries
     assert delivery is not None

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.queue.entries import EntryLost, SettleOutcome,
 from brokers.embedded.engine.core.queue.state import QueueState, Rewritten
 from brokers.embedded.engine.core.queue_protocol import compactor
 from brokers.embedded.engine.core.queue_protocol.compactor import MAX_ENTRIES_PER_ITERATION, LogCompactor
-from brokers.embedded.engine.management.history import HistoryScan, _buckets
+from brokers.embedded.engine.management.history import HistoryScan, _build_timeline_buckets
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.node.queues.scrub import replicated_state
 
@@ -349,4 +349,4 @@ def test_history_has_no_timeline_if_its_first_entry_is_lost(monkeypatch: pytest.
     queue = Queue()
     queue.publish(1)
     monkeypatch.setattr(queue.replicas[1], "_load", load_tombstone)
-    assert asyncio.run(_buckets(queue.replicas[1])) == []
+    assert asyncio.run(_build_timeline_buckets(queue.replicas[1])) == []

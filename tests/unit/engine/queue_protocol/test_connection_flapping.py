@@ -34,7 +34,7 @@ class FlappingWorld(World):
             self.wire.remove(entry)
         self.proxies[node].leader_lost(cast(int, self.leader_node))
         self.leader.node_down(node)
-        self.leader.start_session(node)
+        self.leader.start_handshake(node)
 
     def abort_transfer(self) -> None:
         """Simulate a leadership transfer that was started and then aborted."""

@@ -12,8 +12,8 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from tests.unit.engine.queue.test_delivery import dispatch, publish
 from tests.unit.engine.queue.test_delivery import state as state
-from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
 from tests.unit.engine.queue_protocol.test_connection_flapping import FlappingWorld
+from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
 
 
 def world_after_flap(messages: int = 2) -> tuple[FlappingWorld, FakeConsumer, FakeConsumer]:
@@ -106,7 +106,7 @@ def test_requests_sent_before_the_hello_are_ignored() -> None:
     world.elect(1)
     world.settle()
     assert world.leader is not None
-    world.leader.start_session(2)
+    world.leader.start_handshake(2)
     world.leader.receive(2, m.Query(GROUP, 1, purge=False))
     assert not world.leader.pump()
     assert [type(message) for _, message in world.leader.outbox.messages] == [m.Hello]

@@ -71,7 +71,7 @@ class Queue(World):
         self.settle()
 
     def heal(self, node: int) -> None:
-        self.current.start_session(node)
+        self.current.start_handshake(node)
         self.settle()
 
     def intercept(self, kind: type[m.Message]) -> m.Message:
@@ -135,7 +135,7 @@ def test_answers_for_a_previous_process_are_not_sent_after_the_hello() -> None:
     turns.leader.receive(2, m.Settle(turns.leader.group, 40, 1, Outcome.ACK, []))
     turns.world.proxies[2].requests.count_or_purge(False, ignore)
     turns.turn()
-    turns.leader.start_session(2)
+    turns.leader.start_handshake(2)
     assert [type(message) for message in turns.commit()] == [m.Hello]
 
 
@@ -219,7 +219,7 @@ def test_a_single_active_consumer_is_not_replaced_when_its_proxy_is_rerouted() -
     queue = Queue(QueueSettings(single_active=True))
     first, second = queue.consume(2), queue.consume(3)
     queue.publish()
-    queue.current.start_session(2)
+    queue.current.start_handshake(2)
     hellos, queue.current.outbox.messages = queue.current.outbox.messages, []
     queue.publish()
     queue.current.outbox.messages += hellos

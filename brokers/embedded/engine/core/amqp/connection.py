@@ -177,7 +177,7 @@ class Connection:
         """The last content header that passed validation."""
         self.out: list[bytes | memoryview] = []
         self.is_stalled = False
-        """Whether input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
+        """True if input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
         self.is_blocked = False
         """True if the client published while the node was blocking publishes (see ``PublishFlowControl``)."""
         self.is_throttled = False
@@ -300,12 +300,12 @@ class Connection:
     def update_memory(self, buffered_bytes: int) -> None:
         """Charge ``owner``, given the result of ``count_buffered``. This can close any connection."""
         self._buffered_bytes = buffered_bytes
-        size = self._measure()
+        size = self._measure_memory()
         if size != self.owner.size:
-            self.owner.evict = self._evict
+            self.owner.evict = self._close_for_memory
             self.owner.resize_and_evict(size)
 
-    def _measure(self) -> int:
+    def _measure_memory(self) -> int:
         size = self.memory + max(self._read_buffer.size, self._reserved_bytes) + self._buffered_bytes
         if self.is_released:
             return size
@@ -328,11 +328,11 @@ class Connection:
     def has_read_recently(self) -> bool:
         return self.now - self._drained_at < READ_GRACE_S
 
-    def _evict(self) -> bool:
+    def _close_for_memory(self) -> bool:
         charged_bytes, self._buffered_bytes = self.owner.size, self.count_buffered()
-        self.owner.resize(self._measure())
+        self.owner.resize(self._measure_memory())
         if self.owner.size < charged_bytes:
-            return False  # A socket does not report that it has written its buffer.
+            return False  # The charge was stale: a socket does not report when its buffer drains.
         is_reading = self.has_read_recently and 2 * self._buffered_bytes > charged_bytes
         if is_reading and self.owner.group.size <= DELIVERY_COPIES * self.settings.max_message_size:
             return False  # The node has chosen to send these messages.
@@ -347,7 +347,7 @@ class Connection:
             self.out.clear()
             self.abort()
             self._buffered_bytes = 0
-        self.owner.resize(self._measure())
+        self.owner.resize(self._measure_memory())
         return True
 
     @property
@@ -523,7 +523,7 @@ class Connection:
             self._suppress_wake = True
             self.wake()
 
-    def _notify(self) -> None:
+    def _wake_unless_receiving(self) -> None:
         if not self._is_receiving:
             self.wake()
 
@@ -643,7 +643,7 @@ class Connection:
         self._backlog_bytes += delta_bytes
         self.memory += delta_bytes
         if was_paused and not self.is_paused:
-            self._notify()
+            self._wake_unless_receiving()
 
     def stall(
         self, on_success: Callable[[], None], on_error: Callable[[AmqpError], None]
@@ -689,7 +689,7 @@ class Connection:
         if not self._is_receiving:
             if self._read_buffer and not self._ignores_input:
                 self.call_isolated(self._process)
-            self._notify()
+            self._wake_unless_receiving()
 
     # Errors and closing.
 
@@ -733,7 +733,7 @@ class Connection:
         """Continue closing, if the client has left while the channel's input was held."""
         if self._postponed_close is not None:
             self.closed_by_client(self._postponed_close)
-        self._notify()
+        self._wake_unless_receiving()
 
     def closed_by_client(self, method: m.ConnectionClose) -> None:
         """Handle ``connection.close`` from the client, and reply once its resources are released."""
@@ -764,7 +764,7 @@ class Connection:
         self._read_buffer.clear()
         self._reserved_bytes = 0
         self.owner.resize(self._buffered_bytes)
-        self._notify()
+        self._wake_unless_receiving()
 
     def _release(self) -> None:
         if self.is_released:

@@ -68,7 +68,7 @@ class Consumer:
         self.has_started = False
         """True if ``basic.consume`` succeeded."""
         self.is_active = False
-        """Whether ``consume-ok`` was sent and the consumer has not been canceled."""
+        """True if ``consume-ok`` was sent and the consumer has not been canceled."""
         self.needs_delivery_check = True
         """True if each delivery is checked first: the consumer is inactive or a global prefetch applies."""
         self.buffered: list[Delivery] = []

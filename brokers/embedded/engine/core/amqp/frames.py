@@ -59,7 +59,7 @@ def content_frames(
     return out
 
 
-def _snippet(payload: bytes) -> str:
+def _format_payload_start(payload: bytes) -> str:
     """Format the start of a payload as in RabbitMQ's error texts."""
     extent = "all" if len(payload) <= 16 else "first 16"
     return f"{extent} octets = <<{','.join(map(str, payload[:16]))}>>"
@@ -71,12 +71,14 @@ def frame_too_large(kind: int, size: int, frame_max: int) -> AmqpError:
 
 
 def invalid_frame_end(kind: int, payload: bytes, marker: int) -> AmqpError:
-    return frame_error(f"type {kind}, {_snippet(payload)}: {{invalid_frame_end_marker,{marker}}}")
+    return frame_error(
+        f"type {kind}, {_format_payload_start(payload)}: {{invalid_frame_end_marker,{marker}}}"
+    )
 
 
 def unknown_frame(kind: int, payload: bytes) -> AmqpError:
-    return frame_error(f"type {kind}, {_snippet(payload)}: unknown_frame")
+    return frame_error(f"type {kind}, {_format_payload_start(payload)}: unknown_frame")
 
 
 def frame_not_expected(kind: int, payload: bytes) -> AmqpError:
-    return unexpected_frame(f"type {kind}, {_snippet(payload)}")
+    return unexpected_frame(f"type {kind}, {_format_payload_start(payload)}")

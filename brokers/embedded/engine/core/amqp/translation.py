@@ -303,7 +303,7 @@ class TranslatedConnection(Connection):
                     return position, -size
                 position += size
         except AuthorizationPending as pending:
-            pending.wait(partial(self.stall(_continue, self.fail), None))
+            pending.wait(partial(self.stall(_end_stall, self.fail), None))
         finally:
             self._is_receiving = was_receiving
         return position, 1
@@ -332,5 +332,5 @@ class TranslatedConnection(Connection):
             self.front_end.on_released()
 
 
-def _continue() -> None:
+def _end_stall() -> None:
     """Do nothing, so that the stalled input resumes."""

@@ -95,7 +95,7 @@ class Term:
         )
 
     @cached_property
-    def _parts(self) -> list[bytes]:
+    def _split_at_wildcards(self) -> list[bytes]:
         return _to_bytes(self.value).split(b"*")
 
     @cached_property
@@ -111,9 +111,9 @@ class Term:
             whole_words and _WORD.match(self.value[offset:]) is not None for offset in (0, -1)
         )
         return _contains_in_order(
-            self._parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
+            self._split_at_wildcards, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
         ) or (
-            self._escaped_parts != self._parts
+            self._escaped_parts != self._split_at_wildcards
             and _contains_in_order(
                 self._escaped_parts, text, budget, at_word_start=at_word_start, at_word_end=at_word_end
             )
@@ -125,7 +125,9 @@ class Term:
             return any(map(self.matches_value, value))
         if isinstance(value, dict):
             return bool(self.value) and not self.value.strip("*")
-        return matches_parts(self._parts, as_text(value).encode("utf-8", "surrogatepass").lower())
+        return matches_parts(
+            self._split_at_wildcards, as_text(value).encode("utf-8", "surrogatepass").lower()
+        )
 
     def matches_field(self, value: object) -> bool:
         """Return whether ``value`` contains a matching field at any depth."""

@@ -135,12 +135,12 @@ class UserQuotas:
             return  # Charging it again would make it the client's newest.
         backlog.is_charged = True
         if backlog.charged_to is not None and backlog.charged_to != owner:
-            self._set(backlog.charged_to, key, 0, 0)
+            self._set_usage(backlog.charged_to, key, 0, 0)
         backlog.charged_to = owner if owner[0] else None
         if owner[0]:
-            self._set(owner, key, backlog.positions.size, backlog.bytes)
+            self._set_usage(owner, key, backlog.positions.size, backlog.bytes)
 
-    def _set(self, owner: Owner, key: bytes, count: int, size: int) -> None:
+    def _set_usage(self, owner: Owner, key: bytes, count: int, size: int) -> None:
         user_name, name = owner
         user = self._users.get(user_name) or self._users.setdefault(user_name, _User())
         client = user.clients.get(name) or user.clients.setdefault(name, _Client())
@@ -155,23 +155,25 @@ class UserQuotas:
         if not user.clients:
             del self._users[user_name]
         elif user.largest and len(user.largest) <= 2 * len(user.clients):
-            heappush(user.largest, (-self._weigh(client), name))
+            heappush(user.largest, (-self._quota_fraction(client), name))
         else:
             user.largest.clear()
 
-    def _weigh(self, usage: _User | _Client) -> float:
+    def _quota_fraction(self, usage: _User | _Client) -> float:
         return max(usage.count / (self.max_length or 0.5), usage.size / (self.max_bytes or 0.5))
 
     def find_excess(self, owner: Owner | None) -> bytes | None:
         """Return the recipient that loses a message because a user is over its limits, or None."""
         user = None if owner is None else self._users.get(owner[0])
-        if user is None or self._weigh(user) <= 1:
+        if user is None or self._quota_fraction(user) <= 1:
             return None
         while True:
             if not user.largest:
-                user.largest = [(-self._weigh(client), name) for name, client in user.clients.items()]
+                user.largest = [
+                    (-self._quota_fraction(client), name) for name, client in user.clients.items()
+                ]
                 heapify(user.largest)
             weight, name = user.largest[0]
-            if (client := user.clients.get(name)) is not None and self._weigh(client) == -weight:
+            if (client := user.clients.get(name)) is not None and self._quota_fraction(client) == -weight:
                 return next(iter(client.backlogs))
             heappop(user.largest)

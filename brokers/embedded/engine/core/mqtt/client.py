@@ -192,9 +192,9 @@ class MqttFrontEnd:
                     packet_id
                 )
             case packets.SUBSCRIBE:
-                self._run(self._subscribe(reader))
+                self._resume_steps(self._subscribe(reader))
             case packets.UNSUBSCRIBE:
-                self._run(self._unsubscribe(reader))
+                self._resume_steps(self._unsubscribe(reader))
             case packets.PINGREQ:
                 reader.check_end()
                 self.connection.write(encode_packet(packets.PINGRESP, b""))
@@ -211,7 +211,7 @@ class MqttFrontEnd:
         reader.check_end()
         return reason, properties
 
-    def _run(self, steps: Steps, result: object = None) -> None:
+    def _resume_steps(self, steps: Steps, result: object = None) -> None:
         """Continue ``steps`` with the result of their latest call."""
         connection = self.connection
         results: list[object] = []
@@ -222,7 +222,7 @@ class MqttFrontEnd:
         except AmqpError as error:
             connection.fail(error)
             return
-        resume = connection.stall(lambda: self._run(steps, *results), connection.fail)
+        resume = connection.stall(lambda: self._resume_steps(steps, *results), connection.fail)
 
         def done(value: object = None) -> None:
             results.append(value)
@@ -281,7 +281,7 @@ class MqttFrontEnd:
             elif settings.anonymous_login is not None:
                 user, password = settings.anonymous_login
         connection.heartbeat = request.keep_alive_s
-        connection.log_in(user, password, vhost, partial(self._run, self._connect(request)))
+        connection.log_in(user, password, vhost, partial(self._resume_steps, self._connect(request)))
 
     def _connect(self, request: packets.Connect) -> Steps:
         connection, service = self.connection, self.service
@@ -312,7 +312,9 @@ class MqttFrontEnd:
         self.may_have_backlog = self.checks_topics = is_resumed
         self.publishes = Publishes(self, session, is_resumed=is_resumed)
         self.deliveries = Deliveries(self, session, request.properties)
-        self._accept(request, is_present=is_resumed, expiry_s=None if expiry_s == requested_s else expiry_s)
+        self._accept_connect(
+            request, is_present=is_resumed, expiry_s=None if expiry_s == requested_s else expiry_s
+        )
         self.deliveries.resend_releases()
         if self.is_persistent and is_resumed and self.own_queue in self.vhost.queues:
             yield from self._consume(session.id, self.own_queue)  # Messages can outlast their subscription.
@@ -383,7 +385,7 @@ class MqttFrontEnd:
         service.on_superseded[vhost, self.client_id] = self._connection_id, self._on_superseded
         return session
 
-    def _accept(self, request: packets.Connect, *, is_present: bool, expiry_s: int | None) -> None:
+    def _accept_connect(self, request: packets.Connect, *, is_present: bool, expiry_s: int | None) -> None:
         connection, settings = self.connection, self.service.settings
         properties: list[tuple[Property, object]] = [
             (Property.RECEIVE_MAXIMUM, RECEIVE_MAXIMUM),

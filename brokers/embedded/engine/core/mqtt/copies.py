@@ -144,7 +144,7 @@ class Copier:
             self._properties, self._template = header[12:], HeaderTemplate(header)
             self._headers = decode_selected_headers(header, _INSPECTED_HEADERS)
         try:
-            recipients = self._select(route, self._headers)
+            recipients = self._select_recipients(route, self._headers)
         except WorkLimitExceeded:
             recipients = None
         if recipients and reached:
@@ -159,14 +159,14 @@ class Copier:
         self._waiting.append(original)
         if sink is not None:
             self._unconfirmed.append(original)
-        self._hold(original, 1)
+        self._count_waiting(original, 1)
         self._copy()
 
     def has_recipient(self, route: bytes, header: bytes) -> bool:
         """Return whether ``add`` would now store a copy of a message. Raise ``WorkLimitExceeded``."""
-        return bool(self._select(route, decode_selected_headers(header, _INSPECTED_HEADERS)))
+        return bool(self._select_recipients(route, decode_selected_headers(header, _INSPECTED_HEADERS)))
 
-    def _select(self, route: bytes, headers: dict[str, object]) -> Sequence[Recipient] | None:
+    def _select_recipients(self, route: bytes, headers: dict[str, object]) -> Sequence[Recipient] | None:
         """Return the recipients of a message, or None if it must be rejected."""
         if not route[0]:
             return (
@@ -176,7 +176,9 @@ class Copier:
         if vhost is None:
             return ()
         publisher = headers.get(mqtt.PUBLISHER_HEADER)
-        recipients = self._find(vhost.mqtt, route, publisher if isinstance(publisher, str) else None)
+        recipients = self._find_recipients(
+            vhost.mqtt, route, publisher if isinstance(publisher, str) else None
+        )
         if RECIPIENT in headers and (_REDRIVEN in headers or _REPLAYED in headers):
             # An operator repeats one recipient's copy.
             return [item for item in recipients if item.name == headers[RECIPIENT]]
@@ -192,7 +194,7 @@ class Copier:
             or (item.client_id in sessions and sessions[item.client_id].is_connected)
         ]
 
-    def _find(self, state: MqttState, route: bytes, publisher: str | None) -> Sequence[Recipient]:
+    def _find_recipients(self, state: MqttState, route: bytes, publisher: str | None) -> Sequence[Recipient]:
         if (trie := state.tries.get(self._proxy.name)) is None:
             return ()
         # One broadcast can exceed the limit, and is the most expensive to find again.
@@ -203,11 +205,13 @@ class Copier:
         if (recipients := self._recipients.get((route, publisher))) is None:
             candidates = trie.match(split_route(route)[1:], WorkBudget())
             topic = swap_separators(route[route[0] + 2 :]).decode("utf-8", "surrogateescape")
-            recipients = self._recipients[route, publisher] = _group(state, candidates, topic, publisher)
+            recipients = self._recipients[route, publisher] = _group_by_recipient(
+                state, candidates, topic, publisher
+            )
             self._cached_count += 4 + len(recipients)
         return recipients
 
-    def _hold(self, original: _Original, sign: int) -> None:
+    def _count_waiting(self, original: _Original, sign: int) -> None:
         """Count a waiting message toward the back-pressure, or stop doing so."""
         size = sign * (len(original.header) + len(original.body) + 256 + 64 * len(original.recipients))
         self._waiting_bytes += size
@@ -234,7 +238,7 @@ class Copier:
             header = original.template.fill(original.header, recipient)
             original.copied_count += 1
             if original.copied_count == len(original.recipients):
-                self._hold(self._waiting.popleft(), -1)
+                self._count_waiting(self._waiting.popleft(), -1)
             self._tag += original.sink is not None
             publishes.set_batch_flag(RETRY_FLAG if original.is_retry else 0)
             for key in original.unique_keys:
@@ -244,16 +248,16 @@ class Copier:
         publishes.set_batch_flag(0)
 
     def on_acked(self, first: int, last: int) -> None:
-        self._answer(last - first + 1, is_rejected=False)
+        self._on_copy_outcomes(last - first + 1, is_rejected=False)
 
     def on_nacked(self, first: int, last: int) -> None:
-        self._answer(last - first + 1, is_rejected=True)
+        self._on_copy_outcomes(last - first + 1, is_rejected=True)
 
     def missed(self, first: int, last: int) -> None:
         """Handle the copies for a deleted queue. The sessions of a transient one have ended with their node."""
-        self._answer(last - first + 1, is_rejected=not self._is_transient)
+        self._on_copy_outcomes(last - first + 1, is_rejected=not self._is_transient)
 
-    def _answer(self, count: int, *, is_rejected: bool) -> None:
+    def _on_copy_outcomes(self, count: int, *, is_rejected: bool) -> None:
         """Handle the outcome of the oldest ``count`` copies. A proxy reports outcomes in order."""
         while count:
             original = self._unconfirmed[0]
@@ -269,7 +273,7 @@ class Copier:
                 (sink.on_nacked if original.is_rejected else sink.on_acked)(original.tag, original.tag)
 
 
-def _group(
+def _group_by_recipient(
     state: MqttState, candidates: Iterable[Subscription], topic: str, publisher: str | None
 ) -> list[Recipient]:
     by_recipient: dict[str, list[Subscription]] = {}

@@ -253,7 +253,7 @@ class Recipients:
         key = route[route[0] + 2 :] if self.is_last_value else read_recipient(header)
         if (backlog := self.backlogs.get(key)) is not None:
             backlog.remove(position)
-            self._shorten(key, backlog, 0)
+            self._trim_backlog(key, backlog, 0)
             self.peek(key)
 
     def read_header(self, position: int) -> bytes:
@@ -276,7 +276,7 @@ class Recipients:
             if low == first:
                 return first, first + 1 if state.dying else high
             # A long expiry or purge has removed the oldest messages of all recipients.
-            self._shorten(key, backlog, max(low, state.settled.next_gap(first, state.next_position)[0]))
+            self._trim_backlog(key, backlog, max(low, state.settled.next_gap(first, state.next_position)[0]))
         del self.backlogs[key]
         if key not in self._ends:
             self._grown.pop(key, None)
@@ -284,7 +284,7 @@ class Recipients:
             del self.sorted_keys[bisect_left(self.sorted_keys, key)]
         return None
 
-    def _shorten(self, key: bytes, backlog: Backlog, end: int) -> None:
+    def _trim_backlog(self, key: bytes, backlog: Backlog, end: int) -> None:
         backlog.remove_below(end)
         if backlog.charged_to is not None:
             self.quotas.charge(key, backlog, backlog.owner or backlog.charged_to)
@@ -363,7 +363,7 @@ class Recipients:
             else:
                 limits.purge(dropped)
         while self.evicted:
-            self._evict(limits, dispatcher, self.evicted.pop())
+            self._evict_session(limits, dispatcher, self.evicted.pop())
         return self.has_grown
 
     def _evict_oldest(self, limits: ExpiryAndLimits, dispatcher: Dispatcher) -> None:
@@ -380,10 +380,10 @@ class Recipients:
             if self._eviction_count.bit_length() <= doublings and not is_leaving:
                 self._eviction_count += 1
                 key = read_recipient(self.read_header(oldest)).removesuffix(PAGE_SUFFIX)
-                self._evict(limits, dispatcher, key)
+                self._evict_session(limits, dispatcher, key)
                 limits.purge(dispatcher.settle(None, [(oldest, oldest + 1)]))
 
-    def _evict(self, limits: ExpiryAndLimits, dispatcher: Dispatcher, key: bytes) -> None:
+    def _evict_session(self, limits: ExpiryAndLimits, dispatcher: Dispatcher, key: bytes) -> None:
         """Remove all messages of a session. Its consumer gets no more, so that the client sees no gap."""
         if (backlog := self.backlogs.get(key)) is not None:
             limits.count_discards("maxlen", backlog.positions.size)
@@ -403,14 +403,14 @@ class Recipients:
             key = next(iter(self._grown))
             if (run := self.peek(key)) is not None:
                 first, end = run[0], self._find_own_excess(key, *run)
-                if first == end and (largest := self._charge(key)) is not None:
+                if first == end and (largest := self._charge_to_user(key)) is not None:
                     charged_to = self.backlogs[largest].charged_to
                     # A backlog is charged for its delivered and expired messages until ``peek`` has seen them.
                     if (run := self.peek(largest)) is None or self.quotas.find_excess(charged_to) != largest:
                         continue
                     key, first, end = largest, run[0], run[0] + 1
                 if first < end:
-                    self._shorten(key, self.backlogs[key], end)
+                    self._trim_backlog(key, self.backlogs[key], end)
                     yield (first, end), first >= self._ends.get(key, 0)
                     continue
             self._grown.pop(key, None)
@@ -441,7 +441,7 @@ class Recipients:
                 self.evicted.append(key)
         return first
 
-    def _charge(self, key: bytes) -> bytes | None:
+    def _charge_to_user(self, key: bytes) -> bytes | None:
         """Charge a backlog to its user. Return the recipient that must lose a message for that, or None."""
         if self.quotas.max_bytes == self.quotas.max_length == UNLIMITED:
             return None

@@ -105,7 +105,7 @@ class RetainedOrder:
 
     def on_value(self, key: bytes, version: Version, stored_at: int, is_deleted: bool) -> None:
         """Handle a new value in the queue of the retained messages."""
-        self._remember(key, _Topic(version, stored_at, is_deleted))
+        self._store_topic(key, _Topic(version, stored_at, is_deleted))
         # A new subscription waits for the messages in transit, but only for this long.
         self._set_doubt(key, b"", Doubt(version, stored_at), 0 < version.routed_at < stored_at - MAX_SKEW_MS)
 
@@ -115,7 +115,7 @@ class RetainedOrder:
         if version != newest and not version.has_source_of(newest):
             rival_at = max(rival_at, min(version.at, newest.at))
         is_newest = version.follows(newest)
-        self._remember(key, _Topic(version if is_newest else newest, stored_at, rival_at=rival_at))
+        self._store_topic(key, _Topic(version if is_newest else newest, stored_at, rival_at=rival_at))
         is_contested = not is_newest or version.at < rival_at + MAX_SKEW_MS
         has_doubt = is_contested or (is_live and version.is_late(stored_at))
         self._set_doubt(key, session, Doubt(version, stored_at, is_live), has_doubt)
@@ -126,7 +126,7 @@ class RetainedOrder:
             if topic.stored_at < now - MAX_DOUBT_AGE_MS and not topic.is_deleted:
                 del self.topics[key]
 
-    def _remember(self, key: bytes, topic: _Topic) -> None:
+    def _store_topic(self, key: bytes, topic: _Topic) -> None:
         self.topics[key] = topic
         self.topics.move_to_end(key)
         if len(self.topics) > MAX_TOPICS:

@@ -75,13 +75,13 @@ class FailureWindow:
         self._failed += latest.failed
         self._failures_by_position.update(latest.positions)
         while self._total - self._batches[0].total >= rules.window:
-            self._drop(self._batches.popleft())
+            self._forget_batch(self._batches.popleft())
         if self._failed * 100 <= rules.threshold * self._total:
             return False
-        failed, total = self._sample()
+        failed, total = self._count_outcomes()
         return failed > 1 and total >= rules.min_deliveries and failed * 100 > rules.threshold * total
 
-    def _drop(self, oldest: _OutcomeBatch) -> None:
+    def _forget_batch(self, oldest: _OutcomeBatch) -> None:
         self._total -= oldest.total
         self._failed -= oldest.failed
         for position in oldest.positions:
@@ -89,7 +89,7 @@ class FailureWindow:
             if not self._failures_by_position[position]:
                 del self._failures_by_position[position]
 
-    def _sample(self) -> tuple[int, int]:
+    def _count_outcomes(self) -> tuple[int, int]:
         """Count (failed, total) deliveries. The message that failed most often counts once: it may be poison."""
         repeats = max(self._failures_by_position.values(), default=1) - 1
         return self._failed - repeats, self._total - repeats
@@ -102,7 +102,7 @@ class FailureWindow:
 
     @property
     def failure_percent(self) -> int | None:
-        failed, total = self._sample()
+        failed, total = self._count_outcomes()
         return round(100 * failed / total) if total else None
 
 

@@ -31,7 +31,7 @@ class ConsumerState:
     exclusive: bool = False
     priority: int = 0
     has_socket_credit: bool = False
-    """Whether credit is replenished as the socket drains, instead of by acknowledgments."""
+    """True if credit is replenished as the socket drains, instead of by acknowledgments."""
     is_stopped: bool = False
     """True if the consumer only holds unacked messages and gets no more, as after basic.get or basic.cancel."""
     order: int = 0
@@ -67,7 +67,7 @@ class Consumers:
         self.is_single_active = False
         """Single active consumer mode: only the earliest consumer receives messages."""
         self.preempts_by_priority = False
-        """Whether a higher-priority consumer takes over once the active one has no unacked messages."""
+        """True if a higher-priority consumer takes over once the active one has no unacked messages."""
         self._last_served: ConsumerState | None = None
         self._resumed: dict[ConsumerState, None] = {}
         """Consumers that hold messages from an earlier leader."""
@@ -97,7 +97,7 @@ class Consumers:
 
     @property
     def has_served(self) -> bool:
-        """Whether this leader has delivered a message to any consumer."""
+        """True if this leader has delivered a message to any consumer."""
         return self._last_served is not None
 
     def record_resumed(self, consumer: ConsumerState) -> None:

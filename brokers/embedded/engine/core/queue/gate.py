@@ -59,7 +59,7 @@ class Gate:
     def pause(self, now: int, by: str, reason: str, until: int | None, resume_rate: float | None) -> None:
         """Stop deliveries, replacing the terms of an earlier pause. ``resume_rate`` applies after ``until``."""
         record = self.record
-        self._change(
+        self._set_record(
             record._replace(
                 paused_at=now if record.paused_at is None else record.paused_at,
                 paused_until=until,
@@ -72,16 +72,16 @@ class Gate:
 
     def resume(self, rate: float | None = None, rate_until: int | None = None) -> None:
         """End an operator's pause. ``rate`` applies until no message is ready, at most until ``rate_until``."""
-        self._change(self.record.without_pause()._replace(resume_rate=rate, resume_rate_until=rate_until))
+        self._set_record(self.record.without_pause()._replace(resume_rate=rate, resume_rate_until=rate_until))
 
     def close_breaker(self, poison: Sequence[int] = ()) -> None:
         """Close the circuit breaker and reset its counts. Ignore later failures at the positions in ``poison``."""
         self.breaker = None if self.rules.breaker is None else FailureWindow(self.rules.breaker, poison)
-        self._change(self.record.with_closed_breaker())
+        self._set_record(self.record.with_closed_breaker())
 
     # -- replication ----------------------------------------------------------------------------------
 
-    def _change(self, record: GateRecord) -> None:
+    def _set_record(self, record: GateRecord) -> None:
         self.record = record
         self.revision += 1
         self.is_restricting = True  # Until ``update`` has evaluated the record.
@@ -168,12 +168,12 @@ class Gate:
     def _update_pause(self) -> None:
         record, now = self.record, self._now
         if record.paused_until is not None and record.paused_until <= now:
-            self._change(self.record.without_pause())
+            self._set_record(self.record.without_pause())
         if record.resume_rate_until is not None and record.resume_rate_until <= now:
-            self._change(self.record.without_resume_rate())
+            self._set_record(self.record.without_resume_rate())
         is_paused_by_rule = self.paused in ("argument", "policy")
         if is_paused_by_rule != (record.paused_by_rule_at is not None):
-            self._change(self.record._replace(paused_by_rule_at=now if is_paused_by_rule else None))
+            self._set_record(self.record._replace(paused_by_rule_at=now if is_paused_by_rule else None))
 
     def _update_breaker(self) -> None:
         breaker, rules, record = self.breaker, self.rules.breaker, self.record
@@ -185,10 +185,10 @@ class Gate:
             if breaker.has_recovered:
                 self.close_breaker(breaker.poison)
             elif breaker.failed_count != record.failed_probes:
-                self._change(record._replace(failed_probes=breaker.failed_count))
+                self._set_record(record._replace(failed_probes=breaker.failed_count))
         elif breaker.should_open():
             self.breaker = Probes(rules, 0, self._now, breaker.suspects)
-            self._change(
+            self._set_record(
                 record._replace(
                     breaker_opened_at=self._now,
                     failure_percent=breaker.failure_percent or 0,
@@ -237,6 +237,6 @@ class Gate:
                 self.record.resume_rate is not None
                 and delayed_count + blocked_count <= self.record.resume_rate
             ):
-                self._change(self.record.without_resume_rate())
+                self._set_record(self.record.without_resume_rate())
         elif probes.is_consumer_healthy and not probes.in_flight:
             self.close_breaker(probes.poison)  # No message is left for further probes.

@@ -278,12 +278,12 @@ class GroupScheduler:
             for position in range(first, end):
                 key = head_keys.pop(position, NO_GROUP)
                 if key in self._waiting:
-                    self._promote(key)
+                    self._advance_head(key)
                 elif key != NO_GROUP:
                     del heads[key]
         self._work_left -= STEP_MESSAGES - budget
 
-    def _promote(self, key: int) -> None:
+    def _advance_head(self, key: int) -> None:
         """Replace the head of a group with its successor."""
         state = self._state
         position = self._waiting[key].pop(state.settled, self.index, key)

@@ -91,7 +91,7 @@ class JournalRecord(NamedTuple):
 
     @property
     def is_time_unknown(self) -> bool:
-        """Whether the event happened at an unknown time before the journal's timestamp."""
+        """True if the event happened at an unknown time before the journal's timestamp."""
         return self.age_ms == UNKNOWN
 
     def positions_in(self, first: int, end: int) -> range:

@@ -102,7 +102,7 @@ class QueueSettings:
     """True if the queue distinguishes normal and high priority, as a quorum queue of RabbitMQ 4.2 does."""
     single_active: bool = False
     has_consumer_preemption: bool = False
-    """Whether a higher-priority consumer takes over from the single active consumer."""
+    """True if a higher-priority consumer takes over from the single active consumer."""
     retention_bytes: int = DEFAULT_RETENTION_BYTES
     retention: int = DEFAULT_RETENTION_MS
     """How long settled messages stay readable for replay and offset reads.
@@ -133,12 +133,12 @@ class QueueSettings:
 
     @property
     def is_bounded(self) -> bool:
-        """Whether the queue limits the count or size of its ready messages."""
+        """True if the queue limits the count or size of its ready messages."""
         return self.max_length is not None or self.max_bytes is not None
 
     @property
     def rejects_publishes(self) -> bool:
-        """Whether a full queue rejects new messages instead of dropping old ones."""
+        """True if a full queue rejects new messages instead of dropping old ones."""
         return self.is_bounded and self.overflow is not Overflow.DROP_HEAD
 
     @property

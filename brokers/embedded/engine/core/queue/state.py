@@ -314,7 +314,7 @@ class QueueState:
             return DeadLettersPending(runs, self._dead_letter(runs, Death(outcome, stamp)))
         if kind == entries.RETRY:
             due, runs = entries.decode_retry(payload)
-            return self._postpone(runs, due)
+            return self._schedule_retry(runs, due)
         if kind == entries.JOURNAL:
             run = journal_run(payload)
             self.journals.add(index, *run)
@@ -349,7 +349,7 @@ class QueueState:
     def _apply_source_entry(self, index: int, payload: bytes) -> None:
         kind = payload[0]
         if kind == entries.REPLICATED:
-            self._replicate(index, Replicated.decode(payload))
+            self._apply_replicated(index, Replicated.decode(payload))
         elif kind == entries.GAP:
             self._skip_to(index, source_entries.decode_gap(payload))
         elif kind == entries.BASE:
@@ -372,7 +372,7 @@ class QueueState:
                 f"queue entry {index} is of unknown kind {kind}; was it written by a newer version?"
             )
 
-    def _replicate(self, index: int, entry: Replicated) -> None:
+    def _apply_replicated(self, index: int, entry: Replicated) -> None:
         self.source, self.closed = entry.cursor, ""
         for payload in entry.payloads:
             if payload == source_entries.TERM_START:
@@ -527,7 +527,7 @@ class QueueState:
         delayed: dict[int, list[int]] = {}
         for position in self._live_positions(runs):
             count = self.counts[position] = self.counts.get(position, 0) + 1
-            attempts = self._attempts(position)
+            attempts = self._count_retry_attempts(position)
             if limit is not None and count - attempts > limit:
                 died.append(position)
             elif delay is not None:
@@ -537,7 +537,7 @@ class QueueState:
         self._mark_dying(died, Death(SettleOutcome.LIMIT, stamp))
         return Returned(runs, died, None if delay is None else delayed)
 
-    def _attempts(self, position: int) -> int:
+    def _count_retry_attempts(self, position: int) -> int:
         retry = self.retries.get(position)
         return 0 if retry is None else retry.attempts
 
@@ -553,10 +553,10 @@ class QueueState:
                 self.copies.remove(position, position + 1)
             self.keys.release(position, position + 1)
 
-    def _postpone(self, runs: list[Run], due: int) -> RetryScheduled:
+    def _schedule_retry(self, runs: list[Run], due: int) -> RetryScheduled:
         for position in self._live_positions(runs):
             self.counts[position] = self.counts.get(position, 0) + 1
-            self.retries[position] = Retry(self._attempts(position) + 1, due)
+            self.retries[position] = Retry(self._count_retry_attempts(position) + 1, due)
         return RetryScheduled(runs, due)
 
     def locate(self, position: int) -> Location:

@@ -400,7 +400,7 @@ class ExpiryAndLimits:
             # Otherwise, a trickle of high-priority messages would keep all older ones from expiring.
             for head in (dispatcher.oldest_of_tiers(), dispatcher.head()):
                 if head is not None:
-                    self.due = min(self.due, self._expiry(head))
+                    self.due = min(self.due, self._get_expiry_time(head))
         if done:
             self._first_unoffered = self._state.next_position
         if self.forwarding.blocked and self._state.dying and self.settings.dead_letter_exchange is None:
@@ -437,7 +437,7 @@ class ExpiryAndLimits:
         if dispatcher.check_expiry is None:
             self.expiry_index = None
             return False
-        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self._expiry)
+        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self._get_expiry_time)
         for position in index.take_expired(self._now, min(recipients.cursor, self._first_unoffered)):
             if position is not None and position in dispatcher.held:
                 index.add(position, self._now + INDEX_INTERVAL_MS)  # It may be requeued.
@@ -534,7 +534,7 @@ class ExpiryAndLimits:
             stop += 1
         return stop, is_expired
 
-    def _expiry(self, position: int) -> int:
+    def _get_expiry_time(self, position: int) -> int:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
@@ -549,7 +549,7 @@ class ExpiryAndLimits:
             recipients = None if ttl is None else self._dispatcher.recipients
             for _, header in messages.routes_and_headers(messages.count):
                 is_exempt = recipients is not None and recipients.ignores_queue_ttl(header)
-                ttls.append(_effective_ttl(_expiration(header), None if is_exempt else ttl))
+                ttls.append(_effective_ttl(_parse_expiration_ms(header), None if is_exempt else ttl))
             self._expirations[entry] = ttls
             if len(self._expirations) > 4:
                 self._expirations.popitem(last=False)
@@ -665,7 +665,7 @@ def _effective_ttl(message_ttl: int | None, ttl: int | None) -> int:
     return min(ttls, default=NEVER)
 
 
-def _expiration(header: bytes) -> int | None:
+def _parse_expiration_ms(header: bytes) -> int | None:
     """Return the ``expiration`` property in milliseconds, or None if it is absent or invalid.
 
     AMQP connections reject invalid values, but messages stored by other paths may have them.

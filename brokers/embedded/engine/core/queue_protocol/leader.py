@@ -159,7 +159,7 @@ class QueueLeader:
         m.Prepare: (attrgetter("commands"), QueueCommands.on_request),
         m.Withdraw: (attrgetter("commands"), QueueCommands.on_withdraw),
         m.Resuming: (attrgetter("_handshakes"), Handshakes.on_resuming),
-        m.Disconnected: (lambda leader: leader, lambda leader, node, _: leader.restart_session(node)),
+        m.Disconnected: (lambda leader: leader, lambda leader, node, _: leader.restart_handshake(node)),
     }
     """The component and the method that handle each message type."""
 
@@ -230,7 +230,7 @@ class QueueLeader:
             group, state, dispatcher, limits, recorder, outbox, requests, publishes, settlements, attachments
         )
         for node in self.attachments.awaited_nodes:
-            self.start_session(node)
+            self.start_handshake(node)
 
     # -- proxies ----------------------------------------------------------------------------------------
 
@@ -269,17 +269,17 @@ class QueueLeader:
         component, handle = self.handlers[type(message)]
         handle(component(self), node, message)
 
-    def start_session(self, node: int) -> None:
+    def start_handshake(self, node: int) -> None:
         """Start the handshake with a node that has (re)connected, so that it resends its open state."""
-        self._run_in_order(self.restart_session, node)
+        self._run_in_order(self.restart_handshake, node)
 
-    def restart_session(self, node: int) -> None:
+    def restart_handshake(self, node: int) -> None:
         """Discard the state of ``node`` and start a handshake now. Handle its earlier messages first."""
-        self._forget_session(node)
+        self._drop_requests_of(node)
         self.attachments.suspend_node(node)
         self._handshakes.send_hello(node)
 
-    def _forget_session(self, node: int) -> None:
+    def _drop_requests_of(self, node: int) -> None:
         """Drop the requests of ``node`` and all pending replies to it.
 
         Serials and request numbers are unique only within one process. A reply meant for a node's previous
@@ -298,7 +298,7 @@ class QueueLeader:
 
     def _remove_node(self, node: int) -> None:
         self.attachments.remove_node(node)
-        self._forget_session(node)
+        self._drop_requests_of(node)
 
     def node_lost(self, node: int) -> None:
         """Stop waiting for the consumers of an unreachable node to return."""

@@ -720,8 +720,8 @@ class Group:
     def _on_reject(self, progress: Progress, message: AppendEntriesResponse) -> None:
         if progress.state is _SNAPSHOT:
             return
-        if not message.match_index:  # It has no state, and our log alone cannot rebuild it.
-            with suppress(UnreadableRecord):  # The probe is repeated until the snapshot is repaired.
+        if not message.match_index:  # The follower is empty, and our log alone cannot rebuild it.
+            with suppress(UnreadableRecord):  # Each probe retries until our snapshot is repaired.
                 self._offer_snapshot(progress)
             return
         # Ignore stale rejections: of an index that is known to match, or of anything but the current probe.

@@ -155,7 +155,7 @@ class PublishTraffic:
 
     def counters(self, vhost: VHost, exchange: str) -> ExchangeCounters:
         """Return the counters of an exchange, creating them at its first message."""
-        definition = _definition(vhost, exchange)
+        definition = _get_exchange_definition(vhost, exchange)
         counters = self._exchanges.get((vhost.name, exchange))
         if counters is None or counters.definition is not definition:
             counters = self._exchanges[vhost.name, exchange] = ExchangeCounters(exchange, definition)
@@ -166,7 +166,7 @@ class PublishTraffic:
         counters, virtual_host = self._exchanges.get((vhost, exchange)), state.vhosts.get(vhost)
         if counters is None or virtual_host is None:
             return None
-        return counters if counters.definition is _definition(virtual_host, exchange) else None
+        return counters if counters.definition is _get_exchange_definition(virtual_host, exchange) else None
 
     def exchange_keys(self) -> list[tuple[str, str]]:
         """Return the virtual hosts and names of the exchanges that may have counters."""
@@ -290,5 +290,5 @@ class PublishTraffic:
         return self._exchanges.get((publisher.vhost, flow.exchange.name)) is not flow.exchange
 
 
-def _definition(vhost: VHost, exchange: str) -> object:
+def _get_exchange_definition(vhost: VHost, exchange: str) -> object:
     return vhost if exchange == DEFAULT_EXCHANGE else vhost.exchanges.get(exchange)

@@ -343,9 +343,9 @@ class StompFrontEnd:
         if is_shared_queue and not is_remembered:
             yield from self._declare_shared_queue(destination.key, headers)
         if transaction is not None:
-            yield from self._resolve(message)  # An error at the commit would leave it half done.
+            yield from self._resolve_target(message)  # An error at the commit would leave it half done.
             transaction.messages.append(message)
-            self._hold(transaction, self._parser.size + len(header))
+            self._account_transaction_bytes(transaction, self._parser.size + len(header))
             return
         self._was_returned = False
         yield from self._publish(message, is_mandatory=is_remembered)
@@ -354,7 +354,7 @@ class StompFrontEnd:
             yield from self._publish(message)
         self._write_receipt_after_confirms(self._confirms.published, message.receipt)
 
-    def _resolve(self, message: _Message) -> Generator[None, None, Target]:
+    def _resolve_target(self, message: _Message) -> Generator[None, None, Target]:
         """Wait until the node accepts publishes and has authorized ``message``, and return its destinations."""
         connection = self._connection
         for _ in range(MAX_AUTHORIZATION_WAITS):
@@ -371,7 +371,7 @@ class StompFrontEnd:
         confirms = self._confirms
         if confirms.published - confirms.settled >= MAX_UNCONFIRMED:
             yield from self._wait_for_confirms(confirms.published + 1)
-        target = yield from self._resolve(message)
+        target = yield from self._resolve_target(message)
         confirms.published += 1
         self._connection.publish(
             target, confirms.published, message.route, message.header, message.body, is_mandatory
@@ -476,7 +476,7 @@ class StompFrontEnd:
         if "transaction" in headers:
             transaction = self._get_transaction(frame)
             transaction.settlements.append((tag, outcome))
-            self._hold(transaction, 0)
+            self._account_transaction_bytes(transaction, 0)
         else:
             self._settle(tag, outcome)
         self._write_receipt(headers.get("receipt"))
@@ -512,7 +512,7 @@ class StompFrontEnd:
         if name in self._transactions:
             raise StompError("Bad transaction", f"Transaction '{name}' has already begun\n")
         transaction = self._transactions[name] = _Transaction()
-        self._hold(transaction, self._parser.size)
+        self._account_transaction_bytes(transaction, self._parser.size)
         self._write_receipt(frame.headers.get("receipt"))
 
     def _abort(self, frame: Frame) -> None:
@@ -527,13 +527,13 @@ class StompFrontEnd:
             message = transaction.messages.popleft()
             yield from self._publish(message)
             self._write_receipt_after_confirms(self._confirms.published, message.receipt)
-            yield from self._share_time()
+            yield from self._yield_if_slice_is_over()
         yield from self._wait_for_confirms(first)
         queues = []
         for tag, outcome in transaction.settlements:
             if tag in self._connection.channel.unacked:  # A cumulative acknowledgment may have covered it.
                 queues.append(self._settle(tag, outcome))
-                yield from self._share_time()
+                yield from self._yield_if_slice_is_over()
         yield from self._wait_for_settlements(queues)
         self._abort(frame)  # Nothing is left to discard, so this only ends the transaction.
 
@@ -543,11 +543,11 @@ class StompFrontEnd:
             raise StompError("Bad transaction", f"Invalid transaction identifier: '{name}'\n")
         return self._transactions[name]
 
-    def _hold(self, transaction: _Transaction, size: int) -> None:
+    def _account_transaction_bytes(self, transaction: _Transaction, size: int) -> None:
         transaction.size += size + ITEM_OVERHEAD_BYTES
         self._transaction_bytes += size + ITEM_OVERHEAD_BYTES
 
-    def _share_time(self) -> Steps:
+    def _yield_if_slice_is_over(self) -> Steps:
         if self._connection.broker.slice.is_over:
             self._connection.defer_input()
         yield

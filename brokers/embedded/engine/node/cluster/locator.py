@@ -152,10 +152,12 @@ class PeerLocator(Api):
         except resolver.ResolutionError as error:
             _log.debug("Cannot look for nodes at %s: %s", host, error)
             return []
-        responders = await asyncio.gather(*(self._identify(tls, address, port) for address in addresses))
+        responders = await asyncio.gather(
+            *(self._identify_node_at(tls, address, port) for address in addresses)
+        )
         return [responder for responder in responders if responder is not None]
 
-    async def _identify(self, tls: TlsContexts, address: str, port: int) -> DiscoveredNode | None:
+    async def _identify_node_at(self, tls: TlsContexts, address: str, port: int) -> DiscoveredNode | None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 stream = LineStream(*await asyncio.open_connection(address, port, ssl=tls.client))

@@ -231,14 +231,14 @@ class Replication:
         self.log.append([snapshot], self._token)
         self.multi.compact(snapshot)
         self._pending_release[group] = keep_from
-        self._release(group)
+        self._release_log_prefix(group)
 
     def release(self) -> None:
         """Release the compacted log entries that followers no longer need, for a few Raft groups at a time."""
         for group in list(islice(self._pending_release, RELEASE_BATCH_SIZE)):
-            self._release(group)
+            self._release_log_prefix(group)
 
-    def _release(self, group: int) -> None:
+    def _release_log_prefix(self, group: int) -> None:
         keep_from = self._pending_release.pop(group)
         if not self.multi.has(group):
             return
@@ -444,7 +444,7 @@ class Replication:
             self._forget_unapplied(snapshot.group)  # The snapshot supersedes them.
             state_machines.on_installed(snapshot)
             self._pending_release[snapshot.group] = snapshot.keep_from
-            self._release(snapshot.group)
+            self._release_log_prefix(snapshot.group)
         for group, low, high in ready.committed:
             if (timed := self._timed_proposals.get(group)) and timed[0] <= high:
                 self.commit_latencies[group] = time.monotonic() - self._timed_proposals.pop(group)[1]

@@ -37,7 +37,7 @@ class ListenAddresses:
 
     @property
     def is_tls_only(self) -> bool:
-        """Whether remote clients can connect only over TLS."""
+        """True if remote clients can connect only over TLS."""
         return self.requires_tls or (self.tls != (LOOPBACK,) and self.plain == (LOOPBACK,))
 
     def address(self, port: int, tls_port: int | None) -> str:

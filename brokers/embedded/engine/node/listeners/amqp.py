@@ -147,7 +147,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             )
         connection.source = self._admission.source
         connection.wake = self._wake
-        connection.report_error = self._report
+        connection.report_error = self._log_internal_error
         connection.count_buffered, connection.abort = self._count_buffered, self._abort
         self._sockets.add(self)
         self.id = self._broker.opened(connection)
@@ -181,7 +181,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self._sockets.remove(self)
         # Break the reference cycles, so that short-lived connections are freed without the garbage collector.
         self.connection.wake = _noop
-        self.connection.report_error = _report
+        self.connection.report_error = _log_error_after_close
         self.connection.count_buffered, self.connection.abort = int, _noop
         self.connection.release_memory()
         log = _log if self.connection.user else unauthenticated_log
@@ -248,7 +248,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             self._has_withheld_credit = False
             self._resume_consumers()
 
-    def _report(self, error: Exception) -> None:
+    def _log_internal_error(self, error: Exception) -> None:
         log = _log if self.connection.user else unauthenticated_log
         log.error(
             "connection %s from %s closed after an internal error",
@@ -284,7 +284,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     @property
     def is_congested(self) -> bool:
-        """Whether deliveries to this socket's consumers must wait."""
+        """True if deliveries to this socket's consumers must wait."""
         connection = self.connection
         if connection.is_over_share:
             self._has_withheld_credit = True
@@ -346,7 +346,9 @@ class AmqpSocket(asyncio.BufferedProtocol):
         These clients close without waiting for a reply. A failed write would close the transport before it has read
         their last acknowledgements and DISCONNECT, so messages would be repeated and the will published.
         """
-        descriptor = None if self._create_front_end is None or transport.is_closing() else self._descriptor
+        descriptor = (
+            None if self._create_front_end is None or transport.is_closing() else self._file_descriptor
+        )
         is_reset = False
         if descriptor is not None and not (self.connection.tls or transport.get_write_buffer_size()):
             try:
@@ -409,7 +411,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         return not (self.connection.is_paused or self._has_undecoded_input or is_backlogged)
 
     def _has_peer_closed(self, event: int = select.POLLRDHUP) -> bool:
-        descriptor = self._descriptor
+        descriptor = self._file_descriptor
         if descriptor is None:
             return True
         poll = select.poll()
@@ -422,13 +424,13 @@ class AmqpSocket(asyncio.BufferedProtocol):
         This number falls long before the socket becomes writable again. Nothing else distinguishes a slow
         client from a stuck one.
         """
-        descriptor = self._descriptor
+        descriptor = self._file_descriptor
         if descriptor is None:
             return 0
         return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
     @property
-    def _descriptor(self) -> int | None:
+    def _file_descriptor(self) -> int | None:
         """The file descriptor, or None if the socket is closed. A TLS transport is notified of that later."""
         raw_socket = None if self._transport is None else self._transport.get_extra_info("socket")
         return None if raw_socket is None or raw_socket.fileno() < 0 else raw_socket.fileno()
@@ -463,7 +465,7 @@ class ClientSockets:
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
         self._short_heartbeats, self._long_heartbeats, self._devices = (
-            RecurringCheck(scheduler, Phase.CLIENTS, self._check, interval_s, MAX_CHECKS_PER_TICK)
+            RecurringCheck(scheduler, Phase.CLIENTS, self._check_timeouts, interval_s, MAX_CHECKS_PER_TICK)
             for interval_s in (
                 HEARTBEAT_CHECK_INTERVAL_S,
                 HEARTBEAT_CHECK_INTERVAL_S,
@@ -496,7 +498,7 @@ class ClientSockets:
         for client in sockets:
             client.connection.call_isolated(client.flush)
 
-    def _check(self, client: AmqpSocket) -> int:
+    def _check_timeouts(self, client: AmqpSocket) -> int:
         """Check a connection's heartbeat and timeouts."""
         connection = client.connection
         # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
@@ -667,7 +669,7 @@ def _is_loopback(host: str) -> bool:
     return ip_address(host.partition("%")[0]).is_loopback
 
 
-def _report(error: Exception) -> None:
+def _log_error_after_close(error: Exception) -> None:
     _log.error("internal error on a connection that is already closed", exc_info=error)
 
 

@@ -130,7 +130,9 @@ class AuthChain:
 
         async def run() -> None:
             try:
-                reason = await self._check(_Attempt(client, user, password, source, connection, deadline))
+                reason = await self._check_login(
+                    _Attempt(client, user, password, source, connection, deadline)
+                )
             except BackendError as error:
                 reason = str(error)
             finish = (
@@ -142,7 +144,7 @@ class AuthChain:
         deadline = self._scheduler.loop.time() + HTTP_LOGIN_TIMEOUT_S
         self.start(run())
 
-    async def _check(self, attempt: _Attempt) -> str:
+    async def _check_login(self, attempt: _Attempt) -> str:
         """Return why the login is refused, or an empty string. The throttle counts the whole chain once."""
         user, source = attempt.user, attempt.source
         throttle, clock = self._logins.throttle, self._scheduler.loop.time
@@ -247,13 +249,13 @@ class HttpPermissions:
         for key in (self._refusals_key, self._grants_key):
             if (is_allowed := self._chain.decisions.get((key, check))) is not None:
                 return is_allowed
-        raise AuthorizationPending(partial(self._request, check))
+        raise AuthorizationPending(partial(self._start_permission_query, check))
 
     def forget(self) -> None:
         if not self._pending_count:
             self._grants_key = object()
 
-    def _request(self, check: Check, retry: Callable[[], None]) -> None:
+    def _start_permission_query(self, check: Check, retry: Callable[[], None]) -> None:
         def finish(is_allowed: bool) -> None:
             key = self._grants_key if is_allowed else self._refusals_key
             self._chain.decisions.store((key, check), is_allowed)
@@ -263,7 +265,7 @@ class HttpPermissions:
                 self._refusals_key = object()
 
         async def run() -> None:
-            is_allowed = await self._ask(check)
+            is_allowed = await self._query_backend(check)
             if is_allowed and check.permission == "write":
                 # The topology lease under which a publish was received may have expired.
                 is_allowed = await self._chain.await_topology()
@@ -272,7 +274,7 @@ class HttpPermissions:
         self._pending_count += 1
         self._chain.start(run())
 
-    async def _ask(self, check: Check) -> bool:
+    async def _query_backend(self, check: Check) -> bool:
         user, uses_cache = self._account.user, self._account.backend.endswith("cached_http")
         path = check.resource if check.resource in ("vhost", "topic") else "resource"
         parameters = {"username": user, "vhost": check.vhost}

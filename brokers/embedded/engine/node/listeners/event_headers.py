@@ -42,10 +42,10 @@ def format_table(table: Arguments) -> list[str]:
 
 
 def _field(name: str, value: object) -> str:
-    return f"{{{_term(name)},{type_name(value)},{_term(value)}}}"
+    return f"{{{_to_erlang_term(name)},{type_name(value)},{_to_erlang_term(value)}}}"
 
 
-def _term(value: object) -> str:
+def _to_erlang_term(value: object) -> str:
     match value:
         case None:
             return "undefined"
@@ -59,7 +59,7 @@ def _term(value: object) -> str:
         case Mapping():
             return f"[{','.join(_field(*entry) for entry in islice(value.items(), MAX_TERMS))}]"
         case list() | tuple():
-            return f"[{','.join(f'{{{type_name(item)},{_term(item)}}}' for item in value[:MAX_TERMS])}]"
+            return f"[{','.join(f'{{{type_name(item)},{_to_erlang_term(item)}}}' for item in value[:MAX_TERMS])}]"
     return str(value)
 
 
@@ -204,7 +204,9 @@ def _access_events(command: Command, result: Result) -> Iterator[BrokerEvent]:
             yield "policy.set", {**headers, "apply-to": policy.apply_to, "definition": policy.definition}
         case commands.SetParameter(parameter):
             value = mask_value(parameter.value)
-            terms = format_table(value) if isinstance(value, dict) else _term(value)[:MAX_TERM_LENGTH]
+            terms = (
+                format_table(value) if isinstance(value, dict) else _to_erlang_term(value)[:MAX_TERM_LENGTH]
+            )
             scope = {"name": parameter.name, "vhost": parameter.vhost, "component": parameter.component}
             yield "parameter.set", {**scope, "value": terms}
         case commands.DeleteParameter(vhost, component, name):

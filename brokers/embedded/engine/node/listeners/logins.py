@@ -77,7 +77,7 @@ class Logins:
 
         Only the console's user may use a port or mechanism that is closed to applications.
         """
-        done = self._counting(done)
+        done = self._wrap_with_counters(done)
         if user == CONSOLE_USER and (connection.loopback or connection.is_tunneled):
             credentials = password.encode("utf-8", "surrogateescape")
             if connection.mechanism != EXTERNAL and any(
@@ -138,15 +138,15 @@ class Logins:
             if password not in self._console and not connection.is_released
         ]
 
-    def _counting(self, done: CompletionCallback) -> CompletionCallback:
-        def counted(error: AmqpError | None) -> None:
+    def _wrap_with_counters(self, done: CompletionCallback) -> CompletionCallback:
+        def count_and_complete(error: AmqpError | None) -> None:
             if error is None:
                 self.succeeded += 1
             else:
                 self.failed += 1
             done(error)
 
-        return counted
+        return count_and_complete
 
     def _check_password(
         self, client: LoginOrigin, user: str, password: str, done: CompletionCallback

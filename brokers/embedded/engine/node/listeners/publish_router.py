@@ -30,8 +30,8 @@ from brokers.embedded.engine.node.listeners.direct_reply_to import (
 )
 from brokers.embedded.engine.node.listeners.firehose import Firehose
 from brokers.embedded.engine.node.queues.ordered import (
+    MAX_REJECTION_RECORDS_BYTES,
     ORDERED_PUBLISHES,
-    REJECTION_POOL_BYTES,
     OrderedChannels,
     OrderedTarget,
 )
@@ -78,7 +78,7 @@ class PublishRouter:
         self._traffic = traffic
         self._generation = 0
         self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
-        self._rejection_pool = CachePool(queues.memory.scale_buffer(REJECTION_POOL_BYTES))
+        self._rejection_pool = CachePool(queues.memory.scale_buffer(MAX_REJECTION_RECORDS_BYTES))
         """It does not shrink like a cache: a full queue can keep memory low while every retry adds a copy."""
         self._connections_with_cache: set[ClientConnection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
@@ -142,7 +142,7 @@ class PublishRouter:
         else:
             target = self._target_for_queues(connection, vhost, exchange, key, queues)
             if visited:
-                target = self._sampled(target, vhost, visited)
+                target = self._wrap_for_live_tail(target, vhost, visited)
         self._connections_with_cache.add(connection)
         connection.routes.store(route, target, len(queues or ()))
         self._route_pool.account(connection.routes.clear, connection.routes.memory_bytes())
@@ -213,9 +213,9 @@ class PublishRouter:
         if extra_queues:
             queues += tuple(queue for queue in extra_queues if queue not in queues)
         target = self._target_for_queues(connection, virtual_host, exchange, key, queues, unique_keys)
-        return self._sampled(target, virtual_host, visited) if visited else target
+        return self._wrap_for_live_tail(target, virtual_host, visited) if visited else target
 
-    def _sampled(self, target: Target, vhost: VHost, exchanges: set[str]) -> Target:
+    def _wrap_for_live_tail(self, target: Target, vhost: VHost, exchanges: set[str]) -> Target:
         """Return ``target``, wrapped to sample its messages if any of the ``exchanges`` has a live tail."""
         samplers = self._taps.samplers(vhost.name, exchanges)
         return SampledTarget(target, samplers) if samplers else target

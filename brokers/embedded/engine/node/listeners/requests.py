@@ -253,7 +253,7 @@ class Requests:
             reason = _timeout_reason(request.dependency, now - request.started_at, is_isolated=is_isolated)
             if reason:
                 request.withdraw()
-                request.failure = _failure(
+                request.failure = _build_error(
                     request.dependency, reason, was_sent=request.last_sent_at is not None
                 )
         if request.failure is not None and (
@@ -315,7 +315,7 @@ def _timeout_reason(dependency: Dependency, waited_s: float, *, is_isolated: boo
     return ""
 
 
-def _failure(dependency: Dependency, reason: str, *, was_sent: bool) -> AmqpError:
+def _build_error(dependency: Dependency, reason: str, *, was_sent: bool) -> AmqpError:
     if not was_sent:
         return dependency.make_error(reason)
     # First in the text, which AMQP truncates to 255 bytes.

@@ -74,7 +74,7 @@ class Revocation:
                     connection.call_isolated,
                     self._continue_permission_check,
                     connection,
-                    self._steps(connection),
+                    self._permission_check_steps(connection),
                 ),
                 vhost=connection.vhost,
             )
@@ -144,7 +144,7 @@ class Revocation:
         if self._reviews.pop(connection, False):
             self.review(connection)
 
-    def _steps(self, connection: ClientConnection) -> Steps:
+    def _permission_check_steps(self, connection: ClientConnection) -> Steps:
         allowed = self._metadata.authorizer(connection.principal, connection.vhost)
         try:
             yield from self._check_exclusive_bindings(connection, allowed)

@@ -178,7 +178,7 @@ class Subscriptions:
         may_auto_delete = info.auto_delete and consumed
         finish = self._topology.cleanups.begin(connection).finish
 
-        def answered(ready: int | None, consumers: int) -> None:
+        def on_queue_counts(ready: int | None, consumers: int) -> None:
             if may_auto_delete and ready is not None and not consumers:
                 # If the leader has closed the queue by now, this is answered only by the deletion. It keeps the
                 # queue for consumers on unreachable nodes.
@@ -186,7 +186,7 @@ class Subscriptions:
             else:
                 finish()
 
-        proxy.requests.count_or_purge(False, answered)
+        proxy.requests.count_or_purge(False, on_queue_counts)
 
     def _with_queue(
         self, request: Request, channel: ClientChannel, queue: str, proceed: Callable[[], None]

@@ -177,23 +177,23 @@ def verify(encoded: str, key: SigningKey, settings: OAuthSettings) -> Token:
 def _scopes_of(claims: Mapping[str, Any], claim: str, settings: OAuthSettings) -> Iterator[str]:
     """Yield the scopes in ``claim``, which may be a path such as ``realm_access.roles``."""
     server_id = settings.resource_server_id
-    for value in _find(claims, [claim] if claim in claims else claim.split(".")):
+    for value in _find_claim_values(claims, [claim] if claim in claims else claim.split(".")):
         if isinstance(value, dict):  # A map from resource server IDs to scopes without the prefix.
-            yield from (settings.scope_prefix + scope for scope in _strings(value.get(server_id)))
+            yield from (settings.scope_prefix + scope for scope in _to_string_list(value.get(server_id)))
         else:
-            yield from _strings(value)
+            yield from _to_string_list(value)
 
 
-def _find(value: object, path: Sequence[str]) -> Iterator[object]:
+def _find_claim_values(value: object, path: Sequence[str]) -> Iterator[object]:
     if not path:
         yield value
         return
     for item in value if isinstance(value, list) else [value]:
         if isinstance(item, dict) and path[0] in item:
-            yield from _find(item[path[0]], path[1:])
+            yield from _find_claim_values(item[path[0]], path[1:])
 
 
-def _strings(value: object) -> list[str]:
+def _to_string_list(value: object) -> list[str]:
     if isinstance(value, str):
         return value.split(" ")
     return [item for item in value if isinstance(item, str)] if isinstance(value, list) else []

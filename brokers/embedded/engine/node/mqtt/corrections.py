@@ -64,7 +64,7 @@ async def resolve_doubts(
             api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), doubt=doubt, sessions=names)
             for (key, doubt), names in sessions.items()
         )
-        results = await asyncio.gather(*(_correct(cluster, command) for command in commands))
+        results = await asyncio.gather(*(_send_corrections(cluster, command) for command in commands))
         for (key, doubt), remaining in zip(sessions, results, strict=True):
             has_failed |= bool(remaining)
             for name in remaining:
@@ -80,7 +80,7 @@ async def resolve_doubts(
         pause_s = min(MAX_PAUSE_S, 2 * pause_s) if has_failed else MIN_PAUSE_S
 
 
-async def _correct(cluster: ClusterComponents, command: api.CorrectRetained) -> list[str]:
+async def _send_corrections(cluster: ClusterComponents, command: api.CorrectRetained) -> list[str]:
     """Return the sessions for which the command must be repeated."""
     try:
         return await cluster.calls.call_node(cluster.local.me.id, command)

@@ -76,13 +76,13 @@ class SessionExpiry:
         deadline = cluster.scheduler.now() + STEP_S
         while cluster.scheduler.now() < deadline:
             if self._deadlines and self._deadlines[0][0] <= now:
-                self._check(heappop(self._deadlines)[1], now)
+                self._check_session(heappop(self._deadlines)[1], now)
             elif key := self._unchecked.pop() if self._unchecked.count else next(self._scan, None):
-                self._check(key, now)
+                self._check_session(key, now)
             else:
                 return
 
-    def _check(self, key: ClientKey, now: int) -> None:
+    def _check_session(self, key: ClientKey, now: int) -> None:
         name, client_id = key
         if (vhost := self._cluster.metadata.state.vhosts.get(name)) is None:
             return
@@ -95,17 +95,17 @@ class SessionExpiry:
         if session.is_connected:
             if session.connection.partition("-")[0] not in self._live_boots:
                 ended_at = self._sessions.get_end_time(session.connection)
-                self._change(changes.Disconnect(*key, session.connection, ended_at=ended_at))
+                self._submit_change(changes.Disconnect(*key, session.connection, ended_at=ended_at))
             return
         deadlines = [at for at in (session.will_due_at, session.expires_at) if at is not None]
         if (due_at := min(deadlines, default=self._scan_at)) <= now:
-            self._change(
+            self._submit_change(
                 changes.Expire(*key, session.connection, self._sessions.settings.max_session_expiry_s)
             )
         elif due_at < self._scan_at:
             heappush(self._deadlines, (due_at, key))
 
-    def _change(self, change: changes.SessionChange) -> None:
+    def _submit_change(self, change: changes.SessionChange) -> None:
         key = change.vhost, change.client_id
         work = key, change.connection if isinstance(change, changes.ForgetWill) else ""
         self._busy.add(work)
@@ -118,7 +118,7 @@ class SessionExpiry:
 
     def _on_will_done(self, due: DueWill, is_finished: bool) -> None:
         if is_finished:
-            self._change(changes.ForgetWill(due.vhost.name, due.client_id, due.will.id))
+            self._submit_change(changes.ForgetWill(due.vhost.name, due.client_id, due.will.id))
         else:
             self._busy.discard(((due.vhost.name, due.client_id), due.will.id))
             self.check_soon(due.vhost.name, [due.client_id])

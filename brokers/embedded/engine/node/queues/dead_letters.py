@@ -119,7 +119,7 @@ class DeadLettering:
         try:
             queues = self._find_queues(info.vhost, settings.dead_letter_exchange or "", dead_letter, origin)
         except WorkLimitExceeded as error:
-            self._retain(publisher, message, error)
+            self._retain_for_retry(publisher, message, error)
             return
         # The internal queue of a delayed exchange has the exchange's name, which a real queue may share.
         targets = [
@@ -152,7 +152,7 @@ class DeadLettering:
             delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)
             publisher.leader.limits.defer_dead_letter(position, delay, is_unroutable=True)
 
-    def _retain(
+    def _retain_for_retry(
         self,
         publisher: DeadLetterPublisher,
         message: PendingDeadLetter,

@@ -163,9 +163,9 @@ class DelayReleaser:
     def _try_release(self, position: int, now: int) -> None:
         if self.is_waiting(position):
             try:
-                self._release(position, now)
+                self._publish_due_message(position, now)
             except WorkLimitExceeded as error:
-                self._retain(position, now, error)
+                self._retain_for_retry(position, now, error)
 
     def is_waiting(self, position: int) -> bool:
         """Return whether a delayed message is still waiting: it is not in flight, released or discarded."""
@@ -216,7 +216,7 @@ class DelayReleaser:
                 )
         self._cursor = end
 
-    def _release(self, position: int, now: int) -> None:
+    def _publish_due_message(self, position: int, now: int) -> None:
         entry, base, _ = self._replica.state.locate(position)
         route, header, body = self._replica.read(entry).message(position - base)
         properties = decode_properties(header)
@@ -243,7 +243,7 @@ class DelayReleaser:
             return
         self._forwarder.send(position, proxies, route, header, body)
 
-    def _retain(self, position: int, now: int, error: WorkLimitExceeded) -> None:
+    def _retain_for_retry(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:
             _log.warning(
                 "cannot route a delayed message of exchange '%s' in vhost '%s'; it stays in the exchange: %s",
@@ -318,9 +318,9 @@ class Delays:
                 has_more = True
                 break
         if has_more and self._continue_timer is None:
-            self._continue_timer = self._loop.call_later(CONTINUE_DELAY_S, self._continue)
+            self._continue_timer = self._loop.call_later(CONTINUE_DELAY_S, self._on_continue_timer)
 
-    def _continue(self) -> None:
+    def _on_continue_timer(self) -> None:
         self._continue_timer = None
         self.tick()
 

@@ -422,7 +422,7 @@ class Queues:
         if replica is not None and replica.leader is not None:
             with self.fences.guard(group):
                 for node in self._peers.connections:
-                    replica.leader.start_session(node)
+                    replica.leader.start_handshake(node)
             self.schedule_leader(replica)
 
     def announce(self, info: QueueInfo) -> None:
@@ -728,7 +728,7 @@ class Queues:
         """Announce the leaders on this node to a newly connected peer."""
         for replica, leader in self.local_leaders():
             with self.fences.guard(replica.group):
-                leader.start_session(node)
+                leader.start_handshake(node)
             self._awaiting_resume.add(replica.group)
             self.schedule_leader(replica)
 

@@ -22,8 +22,8 @@ from brokers.embedded.engine.node.queues.targets import REFERENCE_BYTES, Backpre
 
 ORDERED_PUBLISHES: Final = "mqconsole.ordered_publishes"
 HELD_MESSAGE_OVERHEAD_BYTES: Final = 512
-REJECTION_POOL_BYTES: Final = 16 << 20
-"""Size of the records of rejected publishes on all channels. A forgotten one costs one duplicate."""
+MAX_REJECTION_RECORDS_BYTES: Final = 16 << 20
+"""Max size of the records of rejected publishes on all channels. Dropping a record may cause one duplicate."""
 MAX_REJECTIONS: Final = 1000
 """The records for one channel. A proxy has no more unconfirmed publishes."""
 
@@ -67,7 +67,7 @@ class OrderedChannel:
         if attempt.content_hash != content_hash:
             self.forget_rejections()
             return None
-        self._resize(self._size - attempt.size)
+        self._account_bytes(self._size - attempt.size)
         return attempt
 
     def on_answer(self, tag: int, group: int, *, is_rejected: bool) -> None:
@@ -83,9 +83,9 @@ class OrderedChannel:
             del self.unconfirmed[tag]
             if attempt.is_rejected and len(self._rejections) < MAX_REJECTIONS:
                 self._rejections[attempt.first_tag] = attempt
-                self._resize(self._size + attempt.size)
+                self._account_bytes(self._size + attempt.size)
 
-    def _resize(self, size: int) -> None:
+    def _account_bytes(self, size: int) -> None:
         self._size = size
         self._pool.account(self.forget_rejections, size)
 
@@ -111,7 +111,7 @@ class OrderedPublishes:
         self._proxy.publishes.count_held(len(header) + len(body) + HELD_MESSAGE_OVERHEAD_BYTES)
         self._send()
 
-    def _take(self) -> tuple[int, bytes, bytes, bytes]:
+    def _pop_held_message(self) -> tuple[int, bytes, bytes, bytes]:
         _, _, header, body = message = self._held.popleft()[1]
         self._proxy.publishes.count_held(-len(header) - len(body) - HELD_MESSAGE_OVERHEAD_BYTES)
         return message
@@ -126,7 +126,7 @@ class OrderedPublishes:
                 break
             self._batch = publishes.ends
             self._unconfirmed += 1
-            message = self._take()
+            message = self._pop_held_message()
             if publishes.copier is None and is_retry:
                 publishes.add_alone(RETRY_FLAG, self, *message)
             elif publishes.copier is None:
@@ -139,16 +139,16 @@ class OrderedPublishes:
             self._channel.active.pop(self._proxy, None)
 
     def on_acked(self, first: int, last: int) -> None:
-        self._answer(self._sink.on_acked, first, last, includes_held=False)
+        self._report_outcomes(self._sink.on_acked, first, last, includes_held=False)
 
     def on_nacked(self, first: int, last: int) -> None:
         self._channel.rejected_tag = max(self._channel.rejected_tag, last)
-        self._answer(self._sink.on_nacked, first, last, includes_held=True, is_rejected=True)
+        self._report_outcomes(self._sink.on_nacked, first, last, includes_held=True, is_rejected=True)
 
     def missed(self, first: int, last: int) -> None:
-        self._answer(self._sink.missed, first, last, includes_held=True)
+        self._report_outcomes(self._sink.missed, first, last, includes_held=True)
 
-    def _answer(
+    def _report_outcomes(
         self,
         reply: Callable[[int, int], None],
         first: int,
@@ -164,7 +164,7 @@ class OrderedPublishes:
             reply(first, last)
             if not (includes_held and self._held):
                 break
-            first = last = self._take()[0]
+            first = last = self._pop_held_message()[0]
         self._send()
 
 

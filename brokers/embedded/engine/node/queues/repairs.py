@@ -131,7 +131,8 @@ class Repairs(Api):
         """Descriptions of the data that this node has lost, by Raft group ID (see ``rows.Node.data_loss``)."""
         losses = {str(METADATA_GROUP): _LOST_LOG_END} if self._replication.has_lost_log_end else {}
         return losses | {
-            str(group): f"{self._name(group)}: {loss.description}" for group, loss in self._losses.items()
+            str(group): f"{self._describe_group(group)}: {loss.description}"
+            for group, loss in self._losses.items()
         }
 
     def tick(self) -> None:
@@ -227,7 +228,7 @@ class Repairs(Api):
         )
         if not records and self._is_blocked(group):
             records = [describe_lost_record(self._requested[group], None, b"")]
-        self._report(group, self._describe_loss(group, records, answers))
+        self._update_loss(group, self._describe_loss(group, records, answers))
         if multi.has(group):
             multi.resume_replication(group)
             self._queues.resume_after_repair(group)
@@ -258,7 +259,7 @@ class Repairs(Api):
         start = 0
         while True:
             batch = faults[start : start + BATCH_SIZE]
-            response = await self._request(node, group, batch)
+            response = await self._request_entry_copies(node, group, batch)
             if response["is_damaged"]:
                 answers.damaged.add(node)
             copies = []
@@ -275,7 +276,9 @@ class Repairs(Api):
             if start >= len(faults):
                 return remaining
 
-    async def _request(self, node: int, group: int, faults: list[Fault], skip: int = 0) -> api.EntryCopies:
+    async def _request_entry_copies(
+        self, node: int, group: int, faults: list[Fault], skip: int = 0
+    ) -> api.EntryCopies:
         indexes, terms = [fault.index for fault in faults], [fault.term for fault in faults]
         return await self._calls.call_node(node, api.CopyEntries(group, indexes, terms, skip))
 
@@ -283,7 +286,9 @@ class Repairs(Api):
         """Fetch the rest of an entry that starts with ``data``. Return nothing if the node no longer has it."""
         payload = bytearray(b64decode(data))
         while len(payload) < length:
-            (answer,) = (await self._request(node, fault.group, [fault], len(payload)))["entries"]
+            (answer,) = (await self._request_entry_copies(node, fault.group, [fault], len(payload)))[
+                "entries"
+            ]
             if not isinstance(answer, tuple):
                 return []
             payload += b64decode(answer[2])
@@ -400,11 +405,11 @@ class Repairs(Api):
         )
         return _Loss(f"{text}, and no replica has an intact copy; {advice}", records, set())
 
-    def _name(self, group: int) -> str:
+    def _describe_group(self, group: int) -> str:
         return "the metadata" if group == METADATA_GROUP else self._directory.queue_name(group)
 
-    def _report(self, group: int, loss: _Loss | None) -> None:
-        name = self._name(group)
+    def _update_loss(self, group: int, loss: _Loss | None) -> None:
+        name = self._describe_group(group)
         previous = self._losses.pop(group, None)
         if loss is None:
             if previous is not None:

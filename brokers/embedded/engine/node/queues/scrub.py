@@ -183,21 +183,21 @@ class Scrub(Api):
         Raise ControlError if a replica fails a step of its replacement.
         """
         group, marker = replica.group, self._change_marker(replica)
-        hashes = await self._hashes(replica, replica.state.applied)
+        hashes = await self._collect_state_hashes(replica, replica.state.applied)
         # A replica is already past that index. None can be past an entry that is only now proposed.
         if None in hashes.values():
             index = replica.propose(encode_watermark(0))
             if index is None:
                 return
             self._scheduler.wake()
-            hashes = await self._hashes(replica, index)
+            hashes = await self._collect_state_hashes(replica, index)
         info = self._state.by_group.get(group)
         if info is None or not self._replication.multi.has(group):
             return  # The queue was deleted or moved in the meantime.
         # A fenced replica has no hash, so it must not count toward a majority against this one.
         if fenced := [node for node, state_hash in hashes.items() if state_hash == _NEEDS_REPLACEMENT]:
             for node in () if self._local.me.id in fenced else fenced:
-                await self._replace(info, node)
+                await self._rebuild_follower(info, node)
             return
         membership = self._replication.multi.status(group).membership
         reported = {node: state_hash for node, state_hash in hashes.items() if state_hash is not None}
@@ -225,9 +225,9 @@ class Scrub(Api):
                 # Another node becomes the leader, finds this replica fenced, and replaces it.
                 self._queues.fence(group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
                 return
-            await self._replace(info, node)
+            await self._rebuild_follower(info, node)
 
-    async def _hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
+    async def _collect_state_hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
         """Collect the responding replicas' state hashes at log ``index``. None means that one has applied more."""
         followers = [
             follower.node
@@ -276,7 +276,7 @@ class Scrub(Api):
             ) from None
         return None if state is None else await asyncio.to_thread(hash_state, state)
 
-    async def _replace(self, info: QueueInfo, node: int) -> None:
+    async def _rebuild_follower(self, info: QueueInfo, node: int) -> None:
         """Remove a follower from its group, reset its replica, and add it again."""
         group, multi = info.group, self._replication.multi
         await self._calls.call_node(node, api.FenceReplica(group))

@@ -29,28 +29,28 @@ READ_INTERVAL_S: Final = 0.5
 RETRY_INTERVAL_S: Final = 2.0
 IDLE_RATIO: Final = 4
 """Wait this multiple of the last read's duration before the next read, but at most half the tail's lease."""
-MAX_SESSIONS: Final = 16
+MAX_LIVE_TAILS: Final = 16
 """The number of tails that one web process reads at a time, in all clusters."""
-MAX_SESSIONS_PER_USER: Final = 4
-"""Prevents one user, who may have access to only one queue, from using all of ``MAX_SESSIONS``."""
+MAX_LIVE_TAILS_PER_USER: Final = 4
+"""Prevents one user, who may have access to only one queue, from using all of ``MAX_LIVE_TAILS``."""
 MAX_KEPT_ROWS: Final = 50
 MAX_KEPT_CHARS: Final = 2 << 20
 """Limits the HTML that is kept for browsers that join or reconnect."""
 
 
-class SessionSlots:
-    """Counts the running sessions by the user who started them."""
+class TailSlots:
+    """Counts the running live tails by the user who started them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._by_user: Counter[int | None] = Counter()
 
     def acquire(self, user_id: int | None) -> str:
-        """Reserve a live tail session for the user. Return "", or an error message if a limit is reached."""
+        """Reserve a live tail for the user. Return "", or an error message if a limit is reached."""
         with self._lock:
             for running, limit in (
-                (self._by_user[user_id], MAX_SESSIONS_PER_USER),
-                (self._by_user.total(), MAX_SESSIONS),
+                (self._by_user[user_id], MAX_LIVE_TAILS_PER_USER),
+                (self._by_user.total(), MAX_LIVE_TAILS),
             ):
                 if running >= limit:
                     return _("%s live tails are already running, which is the limit. Close one.") % limit
@@ -62,12 +62,12 @@ class SessionSlots:
             self._by_user -= Counter([user_id])
 
 
-_slots = SessionSlots()
+_slots = TailSlots()
 
 
 @dataclass(frozen=True, slots=True)
 class TailStatus:
-    """The totals since a session started, and the outcome of its last read."""
+    """The totals since a live tail started, and the outcome of its last read."""
 
     is_running: bool = False
     seen: int = 0
@@ -99,7 +99,7 @@ class TailStatus:
         return replace(self, is_running=False, error_message=error_message, was_interrupted=was_interrupted)
 
 
-class TailSession:
+class TailReader:
     """One running tail. Other threads may read ``status`` and ``rows``, which are replaced and never modified."""
 
     def __init__(
