@@ -48,6 +48,7 @@ from brokers.embedded.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.embedded.engine.node.queues.replicas import (
     ENTRY_POOL_BYTES,
     RELOCATE_ABOVE_BYTES,
+    TRANSIENT_TERM,
     DurableReplica,
     QueueReplica,
     TransientReplica,
@@ -409,7 +410,7 @@ class Queues:
             # No peer can have a consumer to report, so the declaration need not pay for the handshakes.
             self._deferred_hellos.add(info.group)
         with self.fences.guard(info.group):
-            self._start_leader(replica, 1)
+            self._start_leader(replica)
 
     def send_deferred_hellos(self) -> None:
         """Announce the new exclusive queues that still exist. Called on every tick."""
@@ -433,7 +434,7 @@ class Queues:
         if info.home is not None and info.home != self._me:
             if not record.leader:
                 record.is_unannounced = True
-            record.leader, record.term = info.home, 1
+            record.leader, record.term = info.home, TRANSIENT_TERM
 
     def schedule_group(self, group: int) -> None:
         """Run the leader of the queue ``group`` in the next event loop iteration, if it is on this node."""
@@ -571,7 +572,7 @@ class Queues:
             self._dirty_replicas.items.append(replica)
             self._wake()
 
-    def _start_leader(self, replica: QueueReplica, term: int) -> None:
+    def _start_leader(self, replica: QueueReplica) -> None:
         if replica.group in self.fences.local:
             return
         settings = self.current_settings(replica.group)
@@ -587,7 +588,7 @@ class Queues:
             self._suspended.add(replica.group)  # The leader starts when those entries are applied.
             return
         peers = () if replica.group in self._deferred_hellos else self._peers.connections
-        leader = replica.become_leader(leader_type, term, [self._me, *peers], settings)
+        leader = replica.become_leader(leader_type, replica.term, [self._me, *peers], settings)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.publishes.is_held = partial(self.is_held, replica.group)
         leader.attachments.unreported_nodes = self._unreachable_nodes()
@@ -681,7 +682,7 @@ class Queues:
                 replica.apply_entry(entry)
                 if entry.kind == KIND_NOOP and entry.term == replica.term and multi.is_leader(group):
                     self._record_failover(replica, now, last_contact)
-                    self._start_leader(replica, entry.term)
+                    self._start_leader(replica)
             except Exception as error:
                 report_queue_fault(group, error, self._on_fault)
         if replica.leader is not None:
@@ -997,7 +998,7 @@ class Queues:
     def _resume(self, replica: QueueReplica) -> None:
         if self._may_resume(replica):
             self._suspended.discard(replica.group)
-            self._start_leader(replica, replica.term)
+            self._start_leader(replica)
 
     def _may_resume(self, replica: QueueReplica) -> bool:
         # Earlier proposals must be applied first, so that the new leader's state includes them.

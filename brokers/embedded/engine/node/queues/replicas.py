@@ -40,6 +40,8 @@ from brokers.embedded.engine.core.raft.records import (
     UnreadableRecord,
 )
 
+TRANSIENT_TERM: Final = 1
+"""The term of every leader of a transient queue. Other nodes ignore a handshake with a lower one."""
 MAX_CACHED_ENTRIES: Final = 16
 MAX_CACHED_BYTES: Final = 16 << 20
 """Limit of each queue's entry cache. A single entry may exceed it."""
@@ -408,6 +410,7 @@ class TransientReplica(QueueReplica):
         relocate_above_bytes: int,
     ) -> None:
         super().__init__(group, QueueState.from_arguments(arguments), clock, pool)
+        self.term = TRANSIENT_TERM
         self._payloads = TransientLog()
         self._proposed: deque[tuple[int, bytes]] = deque()
         self._last_index = 0
