@@ -30,7 +30,7 @@ NOTIFICATIONS: Final = "notifications"
 """A pseudo-heartbeat without a database row. Its age is that of the oldest undelivered notification."""
 EVALUATION: Final = "evaluation"
 """The last rule evaluation by Celery or the watcher. Locking this row serializes the evaluations."""
-RESUMED: Final = "awake"
+EVALUATION_RESUMED: Final = "awake"
 """The end of the last long gap in evaluations. Heartbeats missed before this time do not count."""
 
 SERVICES: Final = (BEAT, WORKER, CHECKS, WATCHER, COLLECTOR)
@@ -57,12 +57,12 @@ def ages(now: float) -> dict[str, float]:
     from when evaluation resumed. For ``NOTIFICATIONS``, the value is the age of the oldest undelivered
     notification that was due on an enabled channel, or 0 if there is none.
     """
-    rows = dict(Heartbeat.objects.filter(pk__in=(*SERVICES, RESUMED)).values_list("name", "at"))
+    rows = dict(Heartbeat.objects.filter(pk__in=(*SERVICES, EVALUATION_RESUMED)).values_list("name", "at"))
     latest_plausible = datetime.fromtimestamp(now, UTC) + leases.MAX_CLOCK_SKEW
     valid = {name: at for name, at in rows.items() if at <= latest_plausible}
-    resumed = valid.get(RESUMED)
+    resumed = valid.get(EVALUATION_RESUMED)
     ages_s = {}
-    for name in rows.keys() - {RESUMED}:
+    for name in rows.keys() - {EVALUATION_RESUMED}:
         since = max((at for at in (valid.get(name), resumed) if at is not None), default=None)
         ages_s[name] = 0.0 if since is None else max(0.0, now - since.timestamp())
     states = Notification.State

@@ -23,7 +23,7 @@ from monitoring.models import Alert
 
 logger = logging.getLogger(__name__)
 
-GROUP: Final = "live"
+LIVE_CHANNEL_GROUP: Final = "live"
 FEED_MESSAGE: Final = {"type": "live.feed"}
 PERMISSIONS_MESSAGE: Final = {"type": "live.rights"}
 
@@ -61,7 +61,7 @@ def _broadcast(message: dict[str, str]) -> None:
     if layer is None:
         return
     try:
-        async_to_sync(layer.group_send)(GROUP, message)
+        async_to_sync(layer.group_send)(LIVE_CHANNEL_GROUP, message)
     except (OSError, RuntimeError):
         # Polling will detect the change a little later.
         logger.warning("Cannot send %s to the channel layer", message["type"], exc_info=True)

@@ -65,7 +65,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
     period_s = check_period_s()
     last_evaluation = heartbeats.last_time(heartbeats.EVALUATION, now)
     if last_evaluation is None or now - last_evaluation > _max_pause(period_s):
-        heartbeats.record(heartbeats.RESUMED, now)
+        heartbeats.record(heartbeats.EVALUATION_RESUMED, now)
     clusters = list(Cluster.objects.all())
     snapshots = metrics.read_snapshots(clusters, now, poll_directly=poll_directly)
     rules = list(Rule.objects.filter(enabled=True))

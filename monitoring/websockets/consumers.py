@@ -20,7 +20,7 @@ from brokers.framework.live.locale import Locale, locale_for_user
 from brokers.framework.live.page import Page
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Masking
-from monitoring.signals import GROUP
+from monitoring.signals import LIVE_CHANNEL_GROUP
 from monitoring.websockets.guard import SIGNED_OUT, SocketAuthorization, guard, permission_fingerprints
 from monitoring.websockets.hub import Subscription, View, hub
 
@@ -84,7 +84,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
     one byte after displaying it. After a pause, it sends "resync" to receive the whole page again.
     """
 
-    groups: ClassVar = [GROUP]
+    groups: ClassVar = [LIVE_CHANNEL_GROUP]
 
     async def connect(self) -> None:
         self._loop = asyncio.get_running_loop()

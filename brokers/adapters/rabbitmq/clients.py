@@ -146,7 +146,7 @@ class RabbitMQClients(Clients):
         for number, row in enumerate(anonymous):
             consumer = replace(_parse_consumer(row, None, None, {}), channel=number, protocol=AMQP_1_0)
             if matches := links[consumer.vhost, consumer.queue, consumer.tag]:
-                # A tag is unique only within its session, so equal tags cannot be assigned their own state.
+                # A tag is unique only within its AMQP 1.0 session, so equal tags are paired arbitrarily.
                 consumers.append(replace(matches.pop(), active=consumer.active, priority=consumer.priority))
             elif unread[consumer.vhost]:  # Otherwise the row belongs to a channel that has just closed.
                 consumers.append(consumer)

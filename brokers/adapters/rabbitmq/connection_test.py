@@ -24,7 +24,7 @@ _VERSION: Final = re.compile(r"\d{1,3}\.\d{1,3}[\w.+\-]{0,20}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
-class _NodeReport:
+class _ClusterView:
     """The cluster as reported by one node."""
 
     version: str
@@ -39,7 +39,7 @@ def check_connection(urls: Sequence[str], user: str, password: str) -> Connectio
     """Test all ``urls`` concurrently. Raises ``ClusterError`` with the reasons if none is usable."""
     with ThreadPoolExecutor(max(1, len(urls)), thread_name_prefix="connection-test") as pool:
         results = list(pool.map(partial(_probe_url, user=user, password=password), urls))
-    reports = [result for result in results if isinstance(result, _NodeReport)]
+    reports = [result for result in results if isinstance(result, _ClusterView)]
     problems = [result for result in results if isinstance(result, str)]
     if not reports:
         raise ClusterUnavailable(join_texts("; ", problems))
@@ -58,14 +58,14 @@ def check_connection(urls: Sequence[str], user: str, password: str) -> Connectio
     )
 
 
-def _probe_url(url: str, user: str, password: str) -> _NodeReport | str:
+def _probe_url(url: str, user: str, password: str) -> _ClusterView | str:
     """Ask the node at management ``url`` about its cluster.
 
     Return the answer, or the reason why the URL is unusable.
     """
     management = Management((url,), user, password, _limited_request)
     try:
-        return _read_node_report(management)
+        return _read_cluster_view(management)
     except ClusterError as error:
         return join_texts(": ", (urlsplit(url).netloc, str(error)))
 
@@ -89,7 +89,7 @@ def _limited_request(*request: Any, **limits: Any) -> safe_http.Response:
 
 
 @expect_rabbitmq_response()
-def _read_node_report(management: Management) -> _NodeReport:
+def _read_cluster_view(management: Management) -> _ClusterView:
     overview = _overview(management)
     version = overview["rabbitmq_version"]
     # Never quote the response of another service that returns similar JSON.
@@ -102,7 +102,7 @@ def _read_node_report(management: Management) -> _NodeReport:
             _("the user needs the monitoring or administrator tag; without it, RabbitMQ does not list nodes")
         )
     nodes = management.get("nodes", columns="name,running")
-    return _NodeReport(
+    return _ClusterView(
         version,
         tags,
         frozenset(str(node["name"]) for node in nodes),

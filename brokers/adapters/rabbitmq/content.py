@@ -205,7 +205,7 @@ class RabbitMQContent(Content):
     def read(self, node: str, queue: SourceKey, identity: str, runs: PositionRanges, skip: int) -> Chunk:
         first = runs[0][0]
         try:
-            stream = self._stream(queue)
+            stream = self._open_source_stream(queue)
         except NotFound:  # The stream has been deleted.
             return Chunk(b"", done=True, at=MAX_POSITION, skip=0, gone=0)
         with stream:
@@ -224,12 +224,12 @@ class RabbitMQContent(Content):
             for number in range(count)
         }
         try:
-            with self._stream(queue) as stream:
+            with self._open_source_stream(queue) as stream:
                 return stream.time_index(sorted(second for second in seconds if second > 0))
         except NotFound:
             return ()
 
-    def _stream(self, queue: SourceKey) -> Stream:
+    def _open_source_stream(self, queue: SourceKey) -> Stream:
         vhost, name, *_delayed = queue
         # After a failure, the next lookup reveals a deleted virtual host, which AMQP reports as a refused login.
         stream_name = self._stream_names.pop(queue, "") or RabbitMQHistories(self._api).source_stream(

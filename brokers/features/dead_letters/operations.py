@@ -271,7 +271,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     ) -> Iterable[str]:
         yield from _skipped_message_problems(params, result)
         if leftovers := _count_remaining_selected(cluster, params, result):
-            # The console cannot tell a lost acknowledgement from a message that the run never reached.
+            # A remaining message was either never processed, or republished with a lost acknowledgement.
             yield _(
                 "%(queue)s still holds %(messages)s of the selection. Some may have been delivered already and "
                 "others not. Redrive them again and expect duplicates."

@@ -93,7 +93,7 @@ class Sample:
         """True if the properties of all messages are known."""
         return self.summary.inspected >= self.total
 
-    def volume(self, keys: Collection[str], *, is_exact: bool = True) -> MessageVolume:
+    def max_volume(self, keys: Collection[str], *, is_exact: bool = True) -> MessageVolume:
         """Return the message count and size for a queue that receives ``keys``, plus all uninspected messages."""
         return MessageVolume(
             messages=sum(self.counts[key] for key in keys) + self.uninspected,
@@ -103,7 +103,7 @@ class Sample:
 
     def with_key(self, key: str) -> Sample:
         """Return a copy in which all messages, inspected or not, have the routing key or destination ``key``."""
-        volume, merged = self.volume(self.counts), MessageSummary()
+        volume, merged = self.max_volume(self.counts), MessageSummary()
         merged.counts[key], merged.sizes[key] = volume["messages"], volume["bytes"]
         return Sample(self.total, merged, volume["bytes"])
 
@@ -114,7 +114,7 @@ class Sample:
         """
         names = {*self.counts, *(more_queues if self.uninspected else ())} - {""}
         is_exact = not self.uninspected or len(names) == 1
-        return {name: self.volume([name], is_exact=is_exact) for name in sorted(names)}
+        return {name: self.max_volume([name], is_exact=is_exact) for name in sorted(names)}
 
     def warnings(self, cluster: Cluster) -> Iterator[str]:
         if self.summary.has_deduplication_header:
@@ -143,8 +143,10 @@ def predict_routed_volumes(
     if queues and exchange_types <= KEY_ROUTED_TYPES:
         routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
     if routed is None:
-        return {name: sample.volume(sample.counts, is_exact=False) for name in sorted(queues)}
-    volumes = {name: sample.volume(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)}
+        return {name: sample.max_volume(sample.counts, is_exact=False) for name in sorted(queues)}
+    volumes = {
+        name: sample.max_volume(routed[name], is_exact=not sample.uninspected) for name in sorted(queues)
+    }
     return {name: volume for name, volume in volumes.items() if volume["messages"]}
 
 

@@ -32,7 +32,7 @@ def now(row: Cluster) -> datetime:
     """Return the correct time, after all services ran with a clock that was two hours fast."""
     now = timezone.now()
     evaluation.run(heartbeats.CHECKS, now + CLOCK_ERROR)
-    for name in (heartbeats.RESUMED, *heartbeats.SERVICES):
+    for name in (heartbeats.EVALUATION_RESUMED, *heartbeats.SERVICES):
         heartbeats.record(name, now + CLOCK_ERROR)
     return now
 

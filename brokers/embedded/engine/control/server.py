@@ -293,7 +293,7 @@ class ControlServer:
                     f"a request needs a string 'method' and an object 'params', not {message!r:.200}"
                 )
             if is_attached and (method in (JOIN, ATTACH) or method.startswith("rotation_")):
-                # With these, the holder of an old key could learn or choose the credentials that replace it.
+                # If the console's key has leaked, these calls would let the thief learn or choose the next one.
                 raise auth_failed(
                     f"an attached console may not call {method!r:.80}; use a machine with a node"
                 )

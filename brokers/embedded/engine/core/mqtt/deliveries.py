@@ -278,7 +278,7 @@ class Deliveries:
             self.send_waiting()
 
     def _match_release(self, tag: int, delivery: Delivery) -> bool:
-        """Return whether a delivery repeats a message that an earlier connection has released or finished."""
+        """Take over a delivery that an earlier connection has released or finished. Return whether it is one."""
         position, is_redelivered, route, _, body = delivery
         for packet_id, release in list(self.releases.items()):
             if release.tag or release.is_finishing:
