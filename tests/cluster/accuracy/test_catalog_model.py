@@ -69,7 +69,13 @@ def summarize(queue: Queue, consumers: list[Consumer]) -> tuple[object, ...]:
     """Return the conclusions of the rules and the diagnosis."""
     values = queue_values(queue, 3)
     cause = diagnose(queue, consumers, History(), 0).cause
-    return cause, queue.dead_letter_reason, queue.is_delay_queue, "backlog" in values, "failure_share" in values
+    return (
+        cause,
+        queue.dead_letter_reason,
+        queue.is_delay_queue,
+        "backlog" in values,
+        "failure_share" in values,
+    )
 
 
 def test_the_model_agrees_with_the_broker(cluster: Cluster) -> None:
