@@ -48,10 +48,10 @@ def test_replica_is_replaced_when_the_majority_has_a_different_state(
     replaced_nodes: list[int] = []
 
     class ScriptedScrub(Scrub):
-        async def _hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
+        async def _collect_state_hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
             return hashes
 
-        async def _replace(self, info: Any, node: int) -> None:
+        async def _rebuild_follower(self, info: Any, node: int) -> None:
             replaced_nodes.append(node)
 
     asyncio.run(assemble(ScriptedScrub, **collaborators).compare(cast(DurableReplica, replica)))
@@ -65,7 +65,9 @@ def test_a_queue_may_be_deleted_while_its_replicas_are_compared(tmp_path: Path) 
         replica = cast(DurableReplica, node.queues.replicas[info.group])
 
         class SlowScrub(Scrub):
-            async def _hashes(self, replica: DurableReplica, index: int) -> dict[int, str | None]:
+            async def _collect_state_hashes(
+                self, replica: DurableReplica, index: int
+            ) -> dict[int, str | None]:
                 node.maintenance.replica_store.drop_replica(info.group)
                 return {1: "a", 2: "b", 3: "b"}
 
