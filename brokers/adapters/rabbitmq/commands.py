@@ -20,7 +20,7 @@ TRANSPORTS: Final = ("local", "ssh", "kubectl", "docker")
 COMMAND_TIMEOUT_S: Final = 60.0
 """The timeout for one CLI command. The tools take seconds to start, and a drain transfers every leadership."""
 MAX_ERROR_CHARS: Final = 300
-"""How much of a failed command's output is shown."""
+"""The max length of a failed command's output in an error."""
 SSH_ERROR_EXIT_CODE: Final = 255
 """The exit code of ssh when ssh itself fails, rather than the remote command."""
 _TARGET_PATTERN: Final = re.compile(

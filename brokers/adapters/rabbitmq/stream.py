@@ -46,7 +46,7 @@ MAX_SPAN_PARTS: Final = 4
 TIME_SEARCH_TIMEOUT_S: Final = 1.0
 """The time allowed for finding when messages were written."""
 MAX_TIME_ERROR_S: Final = 60
-"""How much too early a reported write time may be if the search timed out."""
+"""The max time by which a reported write time may be too early if the search timed out."""
 MAX_TIMESTAMP: Final = 1 << 32
 """A timestamp after all writes."""
 IDLE_TIMEOUT_S: Final = 0.1

@@ -70,7 +70,7 @@ class MetadataState:
         """JSON values by name."""
         self.nodes: dict[int, NodeInfo] = {}
         self.automatic_balance = True
-        """Whether queue leaders are rebalanced automatically."""
+        """True if queue leaders are rebalanced automatically."""
         self.archive: dict[str, object] = {}
         """The continuous archive's ``config`` and ``writer``. They belong to this site."""
         self.result_cache = ResultCache()
