@@ -40,8 +40,9 @@ fields: dict[object, st.SearchStrategy[object]] = {
 }
 
 
-def instances(cls: type) -> st.SearchStrategy[m.Message]:
-    strategies = {name: fields[kind] for name, kind in get_type_hints(cls).items()}
+def instances(cls: type[m.Message]) -> st.SearchStrategy[m.Message]:
+    hints = get_type_hints(cls)
+    strategies = {name: fields[hints[name]] for name in cls.__struct_fields__}
     if "priority" in strategies:
         strategies["priority"] = st.integers(-32768, 32767)
     if "mode" in strategies:

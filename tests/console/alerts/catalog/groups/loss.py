@@ -110,7 +110,7 @@ ENTRIES: Final = (
     ),
     Entry(
         "loss-before-leader-change", "One message is lost, and the queue gets a new leader 5 seconds later.",
-        "Constructed", discarded("has discarded", "dead.letter"),
+        "Constructed", discarded("is dropping messages", "dead.letter"),
         [QueueSpec("work", phases(Load()), adjust=lose_before_leader_change)], brokers=("embedded",),
     ),
     Entry(
