@@ -38,7 +38,10 @@ def plant(monkeypatch: pytest.MonkeyPatch, name: str, mutation: Mutation) -> Non
     monkeypatch.setattr(site_pair, name, lambda *args, **flags: mutation(original, *args, **flags))
 
 
-@pytest.mark.parametrize("max_commands", [2, pytest.param(3, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "max_commands",
+    [pytest.param(2, marks=pytest.mark.integration), pytest.param(3, marks=pytest.mark.extended)],
+)
 def test_at_most_one_site_confirms_unless_a_plan_has_warned(max_commands: int) -> None:
     assert check(max_commands) > 10_000
 
