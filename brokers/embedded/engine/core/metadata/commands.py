@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.formats import FormatTooOld, check_format
 from brokers.embedded.engine.core.metadata import codec
@@ -37,7 +38,7 @@ from brokers.embedded.engine.core.routing.patterns import check_pattern
 class Command(Struct, frozen=True, tag_field="op"):
     """A change of the metadata. A command that a later format adds overrides ``SINCE_FORMAT``."""
 
-    SINCE_FORMAT: ClassVar[int] = 16
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
 
     @property
     def op(self) -> str:
@@ -401,7 +402,7 @@ else:
 class Proposal(Struct, frozen=True):
     """The payload of a log entry. Unless ``serial`` is 0, it is applied at most once (see ``result_cache``)."""
 
-    SINCE_FORMAT: ClassVar[int] = 16
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
     command: AnyCommand
     boot: int = 0
     serial: int = 0

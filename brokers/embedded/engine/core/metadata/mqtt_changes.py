@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session, Subscription
 
@@ -17,7 +18,7 @@ class SessionChange(Struct, frozen=True, array_like=True, tag_field="op"):
     A delayed change, such as one from a partitioned node, therefore cannot affect a later connection.
     """
 
-    SINCE_FORMAT: ClassVar[int] = 16
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
     vhost: str
     client_id: str
     connection: str

@@ -14,6 +14,7 @@ from typing import ClassVar, Final
 
 from msgspec import Struct, structs
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.messages.table_values import Arguments, canonical_json, to_compact_json
 from brokers.embedded.engine.core.metadata import codec, commands, events
 from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
@@ -43,7 +44,7 @@ _KINDS: Final = (
 class SourceQueue(Struct, frozen=True):
     """A replicated queue of the primary, with its Raft group there."""
 
-    SINCE_FORMAT: ClassVar[int] = 16
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
     group: int
     vhost: str
     name: str

@@ -75,7 +75,7 @@ class VHostSnapshot(msgspec.Struct):
 class Snapshot(msgspec.Struct):
     """The replicated attributes of ``MetadataState``, under the same names."""
 
-    SINCE_FORMAT: ClassVar[int] = 16
+    SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
     format: int
     cluster: str
     next_group: int
