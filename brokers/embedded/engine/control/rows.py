@@ -276,7 +276,7 @@ class Node:
     expired_queues: Mapping[str, int] = field(default_factory=dict)
     """The messages lost with each durable queue that ``x-expires`` deleted in the last minute, by display name."""
     session_takeovers: Mapping[str, int] = field(default_factory=dict)
-    """How often a new connection replaced one on this node, by MQTT client ID. A minute without one resets it."""
+    """The number of session takeovers on this node, by MQTT client ID. It is reset after a minute without one."""
     boot_id: str = ""
     """Identifies the running kernel, which all containers on a machine share. Empty if unknown, like ``disk``."""
     disk: str = ""

@@ -29,7 +29,7 @@ ISOLATION_LIMIT_S = 13.0
 """The isolation timeout of 10 s, plus the time that a node needs to notice a silent link."""
 MAX_HARMLESS_PAUSE_S = 5.0
 REVALIDATION_LIMIT_S = 3.0
-"""How long a stale grant may survive in a healthy cluster. Reconnecting a peer connection takes up to 2.1 s."""
+"""The max lifetime of a stale grant in a healthy cluster. Reconnecting a peer connection takes up to 2.1 s."""
 FAILOVER_LIMIT_S = 5.0
 PROGRESS_WINDOW_S = 4.0
 """After the failover limit, each node must serve its clients at least once in a window of this length."""

@@ -193,7 +193,7 @@ class Memberships:
     def _add_nodes(self) -> None:
         """Add this machine's new nodes to the metadata.
 
-        Other machines neither know them nor connection to them yet, so a node on the same machine must do it.
+        Other machines neither know them nor connect to them yet, so a node on the same machine must do it.
         """
         state = self._metadata.state
         for node in self._local.config.local_nodes:
