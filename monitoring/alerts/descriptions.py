@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
 from django.utils.translation import gettext as _
 from django.utils.translation import override
 
@@ -55,7 +56,7 @@ def describe_end(alert: Alert) -> str:
 
 
 def list_owners(alert: Alert) -> list[ResourceOwner]:
-    return [ResourceOwner(**fields) for fields in alert.owners or ()]
+    return msgspec.convert(alert.owners or [], list[ResourceOwner])
 
 
 def _with_names(text: str, alert: Alert) -> str:

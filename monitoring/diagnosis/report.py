@@ -189,9 +189,13 @@ class Report:
         return self.diagnosis.cause not in ("none", "unknown", "draining", "delayed", "parked")
 
     @property
+    def _discard_texts(self) -> tuple[str, str]:
+        return _DISCARD_TEXTS.get(self.diagnosis.discard_reason, _DISCARD_TEXTS[None])
+
+    @property
     def summary(self) -> str:
         stuck = self.diagnosis.stuck_consumer
-        summary = _join(_DISCARD_TEXTS[self.diagnosis.discard_reason][0], _TEXTS[self.diagnosis.cause][0])
+        summary = _join(self._discard_texts[0], _TEXTS[self.diagnosis.cause][0])
         return summary.format(name=stuck.name if stuck else "")
 
     @property
@@ -215,7 +219,7 @@ class Report:
             )
         reason = self.diagnosis.discard_reason
         caveat = _ARGUMENT_OVERRIDES_POLICY if reason in _LIMIT_REASONS else ""
-        return _join(_DISCARD_TEXTS[reason][1], caveat, _TEXTS[self.diagnosis.cause][1])
+        return _join(self._discard_texts[1], caveat, _TEXTS[self.diagnosis.cause][1])
 
     def explain(self, *, is_about_dead_letters: bool) -> tuple[str, str]:
         """Return the cause and the advice for an alert. They are empty if the diagnosis has found no cause."""

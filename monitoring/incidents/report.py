@@ -322,4 +322,4 @@ def _count_by_subject(records: QuerySet[Alert] | QuerySet[Event]) -> list[tuple[
 
 
 def _label(state: str) -> str:
-    return str(STATUS_STYLES[state].label)
+    return str(STATUS_STYLES[state].label) if state in STATUS_STYLES else state

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final
 from urllib.parse import parse_qs
 from weakref import WeakKeyDictionary
 
+from channels.consumer import get_handler_name
 from channels.db import database_sync_to_async
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.core.exceptions import PermissionDenied
@@ -129,7 +130,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
         """
         if message["type"] == "websocket.receive":
             await self.receive(message.get("text"))
-        else:
+        elif hasattr(self, get_handler_name(message)):  # A newer release may broadcast other types.
             await super().dispatch(message)
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:

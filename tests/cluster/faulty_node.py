@@ -20,8 +20,8 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol.deliveries import Deliveries
 from brokers.embedded.engine.core.queue_protocol.messages import Deliver
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
-from brokers.embedded.engine.node.__main__ import main
 from brokers.embedded.engine.node.queues import scrub
+from brokers.embedded.engine.node_main import main
 
 POISON = b"no replica can apply this"
 LEADER_POISON = b"no leader on one node can deliver this"

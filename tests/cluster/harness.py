@@ -67,7 +67,7 @@ class Control(ControlClient):
 class Cluster:
     """A cluster of node processes under ``home``; use it as a context manager."""
 
-    program: tuple[str, ...] = ("-m", "brokers.embedded.engine.node")
+    program: tuple[str, ...] = ("-m", "brokers.embedded.engine.node_main")
     """The Python arguments that start a node."""
     poll_interval_s = 0.05
     """The polling interval of ``wait_for``."""

@@ -166,7 +166,7 @@ def test_nodes_without_a_queues_log_never_form_its_majority(make_cluster: Callab
     cluster = make_cluster(5).start()
 
     def voters(node: str) -> list[list[int]]:
-        survivors = map(Survivor._make, cluster.control.call("survivors", node=node)["survivors"])
+        survivors = [Survivor(*row) for row in cluster.control.call("survivors", node=node)["survivors"]]
         return [list(survivor.voters) for survivor in survivors if survivor.group]
 
     def start_without_node1(*names: str) -> None:

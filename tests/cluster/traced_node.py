@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from brokers.embedded.engine.node.__main__ import main
 from brokers.embedded.engine.node.cluster import replication
+from brokers.embedded.engine.node_main import main
 from tests.power_loss import TracingDisk
 
 TRACE_ENV = "MQ_TEST_TRACE"

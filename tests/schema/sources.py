@@ -10,6 +10,7 @@ from brokers.backup_storage.manifest import Manifest
 from brokers.embedded.engine.config import ClusterFile
 from brokers.embedded.engine.control.api import ClusterStatus
 from brokers.embedded.engine.control.api.access import PolicyBounds
+from brokers.embedded.engine.control.auth import Answer, Challenge, PeerHello, ServerProof
 from brokers.embedded.engine.control.discovery import MachineState
 from brokers.embedded.engine.core.metadata.commands import AnyCommand, AnyDefinitionCommand, Proposal
 from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
@@ -19,11 +20,19 @@ from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.credentials import Rotation
 from brokers.embedded.engine.log_files import RunRecord
+from brokers.embedded.engine.node.cluster.rpc import Call, Reply
 
 RELEASED_FORMAT: Final = 0
 """The newest format of the last release, or 0 before the first. Nothing up to this format can change."""
 
 ROOT_TYPES: Final[tuple[object, ...]] = (
+    # The handshake, and calls between nodes
+    Challenge,
+    Answer,
+    ServerProof,
+    PeerHello,
+    Call,
+    Reply,
     # The metadata
     Proposal,
     AnyCommand,
@@ -69,15 +78,11 @@ PACKAGES: Final = (
 JSON_BUILDERS: Final = {
     "backup_storage.archive.base_snapshots": ("BaseSnapshotWriter",),
     "backup_storage.signing": ("sign_document",),
-    "control.auth": ("Challenge", "ClientHandshake", "ServerHandshake"),
     "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
     "core.queue.state": ("QueueState.dump",),
     "links.federation": ("FederatedExchangeLink",),
     "links.shovel": ("Shovel", "_build_stream_progress"),
     "management.archive_lease": ("ArchiveLeaseApi._describe",),
-    "node.cluster.admissions": ("",),
-    "node.cluster.peers": ("Peers.hello",),
-    "node.cluster.rpc": ("RpcDispatcher.forward", "RpcDispatcher._handle_call"),
 }
 """The functions and classes that build or read JSON objects by hand, by module. The schema has their keys."""
 
@@ -97,11 +102,13 @@ DESCRIBED_ENCODERS: Final = (
     "archiver.writer",
     "backup_storage.archive.manifest_writer",
     "config",
+    "control.auth",
     "core.metadata",
     "core.peer_messages",
     "core.queue.gate_record",
     "credentials",
     "node.cluster.notices",
+    "node.cluster.rpc",
     "supervisor.applicant",
     "supervisor.attach",
     "supervisor.node_exits",
@@ -124,7 +131,7 @@ OUTSIDE_THE_SCHEMA: Final = {
         "node.cluster.provisioning",
         "node.queues.scrub",
     ),
-    "a view of a described value": ("core.queue.group_index", "node.cluster.locator"),
+    "a view of a described value": ("core.queue.group_index",),
     "read by the same release": ("supervisor.fork_server", "supervisor.home"),
     "a hint that expires": ("node.cluster.discovery", "node.disk_scan"),
 }

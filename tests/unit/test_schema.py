@@ -13,7 +13,9 @@ from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.protocol import to_builtins, validate
+from brokers.embedded.engine.core.formats import get_fields
 from brokers.embedded.engine.core.peer_messages import encode_message
+from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition
 from brokers.embedded.engine.core.raft import codec
 from brokers.embedded.engine.core.raft.messages import PreVote
 from tests.schema import sources
@@ -157,3 +159,17 @@ def test_forgotten_type_and_encoder_are_reported(monkeypatch: pytest.MonkeyPatch
     problems = "\n".join(find_undescribed(schema))
     assert "config.ClusterFile is a Struct or a TypedDict" in problems
     assert "credentials calls an encoder" in problems
+
+
+def test_results_may_have_the_values_of_a_newer_release() -> None:
+    node = {"id": 1, "name": "node1", "amqp": "", "state": "newer"}
+    restriction = {"vhost": "/", "queue": "orders", "resource": "newer"}
+    action = {"at": 1.0, "act": "newer", "user": "", "resource": "newer"}
+    for kind, row in ((rows.Node, node), (rows.Restriction, restriction), (rows.ClientAction, action)):
+        required = {field.name: field.annotation() for field in get_fields(kind) if field.annotation is str}
+        assert to_builtins(rows.parse_row(kind, required | row)).items() >= row.items()
+
+
+def test_log_polls_may_have_the_fields_of_a_newer_release() -> None:
+    for value in (LogHead(1, 2, 3), ReadPosition(1, 2, 3)):
+        assert validate([*to_builtins(value), "newer"], type(value)) == value

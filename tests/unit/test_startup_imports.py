@@ -37,7 +37,7 @@ def test_the_supervisors_are_standalone_commands() -> None:
         *(f"-m mqconsole {name} --help" for name in STANDALONE_COMMANDS),
         "-m mqconsole cluster status",
         "manage.py run --help",
-        "-m brokers.embedded.engine.node --help",
+        "-m brokers.embedded.engine.node_main --help",
         "-m brokers.embedded.http_api --help",
     ],
 )

@@ -42,7 +42,7 @@ class Listener(NamedTuple):
     host: str
 
     def describe(self) -> str:
-        purpose = _PURPOSES[self.protocol]
+        purpose = _PURPOSES.get(self.protocol, self.protocol)
         return f"{self.interface}, port: {self.port}, protocol: {self.protocol}, purpose: {purpose}"
 
     def __str__(self) -> str:
@@ -55,7 +55,7 @@ class Listener(NamedTuple):
             "interface": self.interface,
             "port": self.port,
         }
-        return {**fields, "purpose": _PURPOSES[self.protocol]}
+        return {**fields, "purpose": _PURPOSES.get(self.protocol, self.protocol)}
 
 
 def read_listeners(cli: Invocation) -> list[Listener]:

@@ -2,7 +2,7 @@
 
 ``core`` contains the pure state machines, ``storage`` the on-disk log, ``node`` the components of a node,
 ``control`` the protocol of the control API, and ``management`` its handlers. ``standby`` and ``links`` move
-messages to and from other clusters. ``node_process`` assembles them.
+messages to and from other clusters. ``node_process`` assembles them, and ``node_main`` runs them.
 
 The glossary in ``docs/architecture.md`` defines terms such as group, position, proxy, boot ID, turn and tick.
 """

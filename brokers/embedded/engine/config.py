@@ -12,12 +12,14 @@ import json
 import secrets
 import stat
 import uuid
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, NotRequired, Self, TypedDict
+from typing import Annotated, Any, NotRequired, Self, TypedDict
+
+import msgspec
 
 from brokers.embedded.engine import hosts, machine_keys
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT, OLDEST_FORMAT
@@ -107,14 +109,21 @@ class ClusterFile(TypedDict):
     """The content of cluster.json. See ``ClusterConfig``."""
 
     format: int
-    cluster_id: str
-    name: str
+    cluster_id: Annotated[str, msgspec.Meta(min_length=1)]
+    name: Annotated[str, msgspec.Meta(min_length=1)]
     founders: list[int]
     next_id: int
     host: str
     nodes: tuple[NodeConfig, ...]
-    lost: dict[str, int]
+    lost: NotRequired[dict[str, int]]
     pinned: NotRequired[tuple[str, ...]]
+
+
+class JoinResponse(TypedDict):
+    config: ClusterFile
+    secret: str
+    files: dict[str, str]
+    """See ``ClusterConfig.inherited_files``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,20 +280,18 @@ class ClusterConfig:
         return updated
 
     @classmethod
-    def join(cls, home: Path, response: dict[str, Any]) -> ClusterConfig:
+    def join(cls, home: Path, response: JoinResponse) -> ClusterConfig:
         """Save the configuration from the cluster's join response. Raise ``ConfigError`` if it is invalid."""
-        if response.get("format") not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+        if (format_ := response["config"]["format"]) not in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
             raise ConfigError(
-                f"the cluster uses format {response.get('format')}, which this version of mqconsole does not "
+                f"the cluster uses format {format_}, which this version of mqconsole does not "
                 "support; install the cluster's version"
             )
-        secret = str(response.pop("secret", ""))
-        write_atomically(home / "cluster" / "secret", secret.encode() + b"\n", mode=0o600)
-        files = response.pop("files", {})
-        for name in _INHERITED_FILES:
-            if name in files:
-                write_atomically(home / "cluster" / name, str(files[name]).encode(), mode=0o600)
-        _write_cluster_file(home, response)
+        write_atomically(home / "cluster" / "secret", response["secret"].encode() + b"\n", mode=0o600)
+        for name, content in response["files"].items():
+            if name in _INHERITED_FILES:
+                write_atomically(home / "cluster" / name, content.encode(), mode=0o600)
+        _write_cluster_file(home, response["config"])
         config = cls.load(home)
         config.secret()
         return config
@@ -306,26 +313,17 @@ class ClusterConfig:
         except (OSError, ValueError) as error:
             raise ConfigError(f"{path} cannot be read: {error}") from error
         _check_format(home, data)
-        members = tuple(_parse_nodes(path, data))
-        founders = data.get("founders", [node.id for node in members])
-        if not isinstance(founders, list) or not all(isinstance(id_, int) for id_ in founders):
-            raise ConfigError(f"{path}: 'founders' must be a list of node ids, not {founders!r}")
-        next_id = data.get("next_id", 0)
-        if not isinstance(next_id, int):
-            raise ConfigError(f"{path}: 'next_id' must be a number, not {next_id!r}")
-        host = data.get("host", LOOPBACK)
-        pinned = data.get("pinned", [])
-        if not isinstance(pinned, list) or not all(isinstance(entry, str) for entry in pinned):
-            raise ConfigError(f"{path}: 'pinned' must be a list of certificates, not {pinned!r:.80}")
-        if not pinned and host not in [node.host for node in members]:
+        try:
+            saved = msgspec.convert(data, ClusterFile)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"{path} is invalid: {error}") from None
+        nodes, host, pinned = saved["nodes"], saved["host"], saved.get("pinned", ())
+        _check_saved_nodes(path, nodes)
+        if not pinned and host not in [node.host for node in nodes]:
             raise ConfigError(f"{path}: none of the nodes is on this machine, {host!r}")
-        lost = data.get("lost", {})
-        if not isinstance(lost, dict) or not all(isinstance(id_, int) for id_ in lost.values()):
-            raise ConfigError(f"{path}: 'lost' must map node names to IDs, not {lost!r}")
-        cluster_id, name = _required_string(path, data, "cluster_id"), _required_string(path, data, "name")
-        format_ = NEWEST_FORMAT if pinned else data["format"]
         return cls(
-            home, cluster_id, name, members, tuple(founders), next_id, host, lost, tuple(pinned), format_
+            *(home, saved["cluster_id"], saved["name"], nodes, tuple(saved["founders"]), saved["next_id"]),
+            *(host, saved.get("lost", {}), pinned, NEWEST_FORMAT if pinned else saved["format"]),
         )
 
     @property
@@ -700,50 +698,24 @@ def _check_ports(nodes: Iterable[NodeConfig]) -> None:
                 )
 
 
-def _parse_nodes(path: Path, data: dict[str, Any]) -> list[NodeConfig]:
-    rows = data.get("nodes")
-    if not isinstance(rows, list) or not rows:
-        raise ConfigError(f"{path}: 'nodes' must be a list of at least one node, not {rows!r}")
-    nodes = []
-    for row in rows:
-        if not isinstance(row, dict):
-            raise ConfigError(f"{path}: a node must be an object, not {row!r}")
-        number, name = _required_int(path, row, "id"), _required_string(path, row, "name")
-        if name in (".", "..") or not name.replace("-", "").replace("_", "").replace(".", "").isalnum():
+def _check_saved_nodes(path: Path, nodes: Sequence[NodeConfig]) -> None:
+    if not nodes:
+        raise ConfigError(f"{path}: 'nodes' must be a list of at least one node")
+    for node in nodes:
+        if not node.name.replace("-", "").replace("_", "").replace(".", "").isalnum():
             raise ConfigError(
-                f"{path}: a node's name may contain only letters, digits, '-', '_' and '.', not {name!r}"
+                f"{path}: a node's name may contain only letters, digits, '-', '_' and '.', not {node.name!r}"
             )
-        nodes.append(
-            NodeConfig(
-                number,
-                name,
-                _required_string(path, row, "host"),
-                _required_int(path, row, "amqp"),
-                _required_int(path, row, "peer"),
-                _required_int(path, row, "management"),
-                str(row.get("certificate", "")),
-            )
-        )
+        if not node.host:
+            raise ConfigError(f"{path}: {node.name} has no 'host'")
+        for key in ("id", "amqp", "peer", "management"):
+            if not 1 <= (value := getattr(node, key)) <= MAX_PORT:
+                raise ConfigError(f"{path}: {key!r} must be an integer in 1..{MAX_PORT}, not {value}")
     for key in ("id", "name"):
         values = [getattr(node, key) for node in nodes]
         if len(set(values)) != len(values):
             raise ConfigError(f"{path}: two nodes have the same {key}: {values}")
     _check_ports(nodes)
-    return nodes
-
-
-def _required_string(path: Path, row: Any, key: str) -> str:
-    value = row.get(key) if isinstance(row, dict) else None
-    if not isinstance(value, str) or not value:
-        raise ConfigError(f"{path}: {key!r} must be a non-empty string, not {value!r}")
-    return value
-
-
-def _required_int(path: Path, row: dict[str, Any], key: str) -> int:
-    value = row.get(key)
-    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= MAX_PORT:
-        raise ConfigError(f"{path}: {key!r} must be an integer in 1..{MAX_PORT}, not {value!r}")
-    return value
 
 
 def _read_secret(path: Path) -> bytes:

@@ -25,7 +25,7 @@ def node_name(home: Path, pid: int) -> str | None:
         arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return None
-    if b"brokers.embedded.engine.node" not in arguments:
+    if b"brokers.embedded.engine.node_main" not in arguments:
         return None
     if Path(os.fsdecode(_option_value(arguments, b"--home"))).resolve() != home.resolve():
         return None

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Any
 
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
-from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.config import ClusterConfig, JoinResponse, NodeConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
 from brokers.embedded.engine.control.protocol import JOIN_SECRET
@@ -23,7 +22,7 @@ def check_node_ports(home: Path, node: NodeConfig) -> None:
 
 def request_admission(
     member: Endpoint, node: NodeConfig, secret: bytes, invitation: str = JOIN_SECRET
-) -> dict[str, Any]:
+) -> JoinResponse:
     """Ask ``member`` to admit ``node`` to its cluster, and return the response for ``ClusterConfig.join``.
 
     Raises ControlError or ConfigError. The caller must listen on the cluster port of ``node``, because the cluster

@@ -34,7 +34,9 @@ def node_process_spec(config: ClusterConfig, name: str) -> ProcessSpec:
     """Return the process spec for node ``name``, with the console's secrets removed."""
     return ProcessSpec(
         name=name,
-        argv=python_command("-m", "brokers.embedded.engine.node", "--home", str(config.home), "--name", name),
+        argv=python_command(
+            "-m", "brokers.embedded.engine.node_main", "--home", str(config.home), "--name", name
+        ),
         env=WITHOUT_CONSOLE_SECRETS,
         grace_period_s=NODE_GRACE_PERIOD_S,
         observer=ExitRecorder(config.home, name),

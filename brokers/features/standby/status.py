@@ -47,7 +47,7 @@ def describe_excluded_queues(status: SiteStatus) -> str:
 
 def describe_lag_reason(queue: LaggingQueue) -> str:
     progress = f" {queue.copied_messages:,}/{queue.total_messages:,}" if queue.reason == "copying" else ""
-    return _(LAG_REASONS[queue.reason]) + progress
+    return _(LAG_REASONS.get(queue.reason, queue.reason)) + progress
 
 
 def describe_lag(queue: LaggingQueue) -> str:

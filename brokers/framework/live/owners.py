@@ -22,6 +22,7 @@ _OWNER_TEXTS: Final = {
     "connections": (_("all connections to {vhost}"), _("Close unused connections, or set max-connections.")),
 }
 """The label and the advice for each kind of owner."""
+_UNKNOWN_OWNER_TEXTS: Final = ("{name}", "")
 _RESTRICTION_TEXTS: Final = {
     "memory": _("Publishers of queue {name} are blocked: it exceeds its share of a node's memory."),
     "disk": _("Publishers of queue {name} are blocked: it exceeds its share of a node's disk space."),
@@ -37,16 +38,16 @@ def describe_owner(owner: ResourceOwner) -> str:
         return gettext("clients that have not logged in")
     name = owner.name.partition(" -> ")[0] if owner.kind == "connection" else owner.name
     name = queue_name(owner.vhost or "/", name)
-    return gettext(_OWNER_TEXTS[owner.kind][0]).format(name=name, vhost=owner.vhost)
+    return gettext(_OWNER_TEXTS.get(owner.kind, _UNKNOWN_OWNER_TEXTS)[0]).format(name=name, vhost=owner.vhost)
 
 
 def get_advice(owner: ResourceOwner) -> str:
     """Return a sentence that says how to reduce the usage of ``owner``."""
-    return gettext(_OWNER_TEXTS[owner.kind][1])
+    return gettext(_OWNER_TEXTS.get(owner.kind, _UNKNOWN_OWNER_TEXTS)[1])
 
 
 def describe_restriction(restriction: Restriction) -> str:
     name = queue_name(restriction.vhost, restriction.queue)
     is_vhost_disk = restriction.resource == "disk" and not restriction.queue
-    text = _RESTRICTION_TEXTS["vhost-disk" if is_vhost_disk else restriction.resource]
+    text = _RESTRICTION_TEXTS.get("vhost-disk" if is_vhost_disk else restriction.resource, "{name}")
     return gettext(text).format(name=name, vhost=restriction.vhost)

@@ -194,7 +194,7 @@ def fail(operation: Operation, reason: str) -> None:
 def fail_abandoned() -> int:
     """Fail the operations whose process died, and return their number.
 
-    Background operations are skipped, because another worker resumes them.
+    Background operations are skipped, because another worker resumes them. So are the types of a newer release.
     """
     now = timezone.now()
     timeouts = (
@@ -213,7 +213,7 @@ def fail_abandoned() -> int:
         ),
     )
     return sum(
-        Operation.objects.filter(state=state, changed__lt=now - timeout)
+        Operation.objects.filter(kind__in=list(OPERATION_TYPES), state=state, changed__lt=now - timeout)
         .exclude(kind__in=background_type_names())
         .update(
             state=Operation.State.FAILED,

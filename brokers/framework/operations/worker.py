@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from django.db import DatabaseError, transaction
-from django.db.models import F, Q
+from django.db.models import F, Q, QuerySet
 from django.utils import timezone
 
 from brokers import trace_context
@@ -73,10 +73,15 @@ def enqueue(pk: int) -> None:
 
 def unclaimed_operations() -> list[int]:
     """Return the primary keys of up to 100 runnable background operations that have no lease."""
-    queryset = Operation.objects.filter(
+    unleased = leases.unleased(_runnable_operations(), LEASE_DURATION)
+    return list(unleased.order_by("pk").values_list("pk", flat=True)[:100])
+
+
+def _runnable_operations() -> QuerySet[Operation]:
+    """Exclude the types of a newer release, which its own workers run."""
+    return Operation.objects.filter(
         kind__in=background_type_names(), state__in=(State.CONFIRMED, State.RUNNING)
     )
-    return list(leases.unleased(queryset, LEASE_DURATION).order_by("pk").values_list("pk", flat=True)[:100])
 
 
 def pause(operation: Operation) -> None:
@@ -182,7 +187,7 @@ def _request_action(queryset: Any, control_request: str) -> None:
 
 def _claim(pk: int) -> Operation | None:
     now = timezone.now()
-    queryset = Operation.objects.filter(pk=pk, state__in=(State.CONFIRMED, State.RUNNING))
+    queryset = _runnable_operations().filter(pk=pk)
     token = leases.acquire(queryset, LEASE_DURATION, state=State.RUNNING, changed=now)
     if not token:
         return None

@@ -287,6 +287,9 @@ def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
         queue["replicas"] = select(queue["replicas"], "node", "role", "lag")
     nodes = [{**row, "state": parse_row(Node, row).status} for row in snapshot["nodes"]]
     state: dict[str, Any] = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
+    state["format"] = snapshot["metadata"].get("format")
+    if pending_format := snapshot["metadata"].get("pending_format"):
+        state["pending_format"] = pending_format
     if losses := describe_data_loss(snapshot):
         state["data_loss"] = losses
     broken_links = [
@@ -325,6 +328,8 @@ def _format_status(state: dict[str, Any]) -> list[str]:
         "Check the network between them."
         for link in state.get("broken_links", ())
     ]
+    if "pending_format" in state:
+        lines.append(f"{state['pending_format']} It uses format {state['format']}.")
     lines += state.get("data_loss", ())
     if "waiting" in state:
         lines += ["", *state["waiting"]]

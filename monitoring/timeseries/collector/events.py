@@ -185,13 +185,13 @@ def _client_event(cluster: Cluster, action: ClientAction) -> Event:
         client = _("%(user)s from %(address)s") % {"user": action.user, "address": action.peer}
     if action.name:
         client += f" ({action.name})"
-    if action.resource == "queue":
-        queue = queue_name(action.vhost, action.queue)
-        text = CLIENT_ACTION_TEXTS[action.act].format(who=client, queue=queue)
-    else:
-        queue = ""
-        resource = RESOURCE_TEXTS[action.resource].format(name=action.target, vhost=action.vhost)
-        text = API_CHANGE_TEXTS[action.act].format(who=client, resource=resource)
+    queue = queue_name(action.vhost, action.queue) if action.resource == "queue" else ""
+    resource = queue or RESOURCE_TEXTS.get(action.resource, "{name}").format(
+        name=action.target, vhost=action.vhost
+    )
+    texts = CLIENT_ACTION_TEXTS if action.resource == "queue" else API_CHANGE_TEXTS
+    template = texts.get(action.act, "{who} {act} {resource}")  # The node may run a newer release.
+    text = template.format(who=client, act=action.act, queue=queue, resource=resource)
     if action.messages:
         text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     is_destructive = action.act in ("deleted", "purged")

@@ -374,6 +374,13 @@ def test_background_operations_are_not_failed_as_abandoned(
     assert refresh(operation).state == "running"
 
 
+def test_operation_of_a_newer_release_is_neither_claimed_nor_failed(operation: Operation) -> None:
+    Operation.objects.update(kind="newer", changed=timezone.now() - timedelta(days=1))
+    assert not worker.run_slice(operation.pk)
+    assert runner.fail_abandoned() == 0
+    assert refresh(operation).state == "confirmed"
+
+
 def test_operation_stays_waiting_when_its_task_cannot_be_sent(
     operation: Operation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

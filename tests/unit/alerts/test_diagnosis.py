@@ -173,7 +173,7 @@ def test_queues_without_consumers(cause: str, fields: dict[str, Any]) -> None:
     )
 
 
-@pytest.mark.parametrize("reason", get_args(DiscardReason))
+@pytest.mark.parametrize("reason", get_args(DiscardReason)[1:])
 @pytest.mark.parametrize("messages", [0, 2])
 def test_a_queue_that_discards_messages_is_not_keeping_up(reason: str, messages: int) -> None:
     report = Report(run([worker()] * 2, messages=messages, ready=messages, unacked=0, discarded={reason: 3}))

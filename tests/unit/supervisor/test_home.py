@@ -80,7 +80,7 @@ def test_running_nodes_are_found_by_command_line(tmp_path: Path) -> None:
         sys.executable,
         "-c",
         "print(flush=True); input()",
-        "brokers.embedded.engine.node",
+        "brokers.embedded.engine.node_main",
         "--home",
         str(tmp_path),
         "--name",

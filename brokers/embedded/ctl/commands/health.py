@@ -41,7 +41,8 @@ def alarms_of(cli: Invocation, nodes: Iterable[Row]) -> list[Row]:
 
 def alarm_lines(cli: Invocation, nodes: Iterable[Row]) -> list[str]:
     return [
-        f"{_ALARM_LABELS[alarm['resource']]} alarm on node {alarm['node']}" for alarm in alarms_of(cli, nodes)
+        f"{_ALARM_LABELS.get(alarm['resource'], alarm['resource'])} alarm on node {alarm['node']}"
+        for alarm in alarms_of(cli, nodes)
     ]
 
 

@@ -24,11 +24,13 @@ import hmac
 import json
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Annotated, Any, Final, TypeVar
+
+from msgspec import Meta, Struct, ValidationError, convert, structs
 
 from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
+    VERSION,
     ControlError,
     LineStream,
     auth_failed,
@@ -60,16 +62,51 @@ May raise ``ControlError``.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Challenge:
+_Hex = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+_Line = TypeVar("_Line", bound=Struct)
+
+
+class Challenge(Struct, frozen=True):
     """The server's authentication challenge. It is valid for one connection, and for any one of ``roles``."""
 
     roles: tuple[str, ...]
-    hello: dict[str, Any] = field(default_factory=dict)
-    nonce: bytes = field(default_factory=lambda: secrets.token_bytes(NONCE_BYTES))
+    hello: dict[str, Any]
+    nonce: _Hex
+
+    @classmethod
+    def create(cls, roles: tuple[str, ...], hello: dict[str, Any]) -> Challenge:
+        return cls(roles, hello, secrets.token_hex(NONCE_BYTES))
 
     def encode(self) -> bytes:
-        return encode({"v": 1, "roles": self.roles, "nonce": self.nonce.hex(), "hello": self.hello})
+        return _encode_line(self)
+
+
+class Answer(Struct):
+    role: str
+    nonce: _Hex
+    proof: _Hex
+    hello: dict[str, Any] = {}
+
+
+class ServerProof(Struct):
+    proof: _Hex
+
+
+class PeerHello(Struct):
+    """The hello of a node. It is unauthenticated in a ``Challenge``."""
+
+    id: int
+    name: str
+    host: str
+    boot: int
+    cluster: str
+    format: int
+    newest: int
+    """The newest format that the node supports."""
+    time: tuple[int, bool]
+    """The node's steady clock, and whether it is in use."""
+    logs: dict[str, tuple[int, int, int]]
+    """The boot ID and the synced log position that each peer has last reported, by node ID."""
 
 
 class ServerHandshake:
@@ -87,7 +124,7 @@ class ServerHandshake:
         """The secret with which the client authenticated."""
         self._lookup_secret = lookup_secret
         self._role = role
-        self._challenge = challenge or Challenge((role,))
+        self._challenge = challenge or Challenge.create((role,), {})
         self.client_hello: dict[str, Any] = {}
         """The client's identity. It can be trusted only after ``receive`` has returned."""
 
@@ -97,7 +134,7 @@ class ServerHandshake:
 
     def is_invited(self, line: bytes) -> bool:
         """Return whether the client's answer claims an invitation or the join secret. Raises ``ControlError``."""
-        return self._lookup_secret(_parse_hello(decode(line))) is not None
+        return self._lookup_secret(_parse_line(decode(line), Answer).hello) is not None
 
     def receive(self, line: bytes) -> bytes:
         """Verify the client's proof, and return the line with the server's proof.
@@ -108,14 +145,13 @@ class ServerHandshake:
         """
         if len(line) > MAX_HANDSHAKE_LINE_BYTES:
             raise auth_failed(f"a handshake line is longer than {MAX_HANDSHAKE_LINE_BYTES} bytes")
-        message = decode(line)
-        check_version(message)
-        _check_role([message.get("role")], self._role)
-        nonce, proof, hello = _nonce(message), _parse_proof(message), _parse_hello(message)
-        transcript = _transcript(self._challenge.nonce, nonce, self._challenge.hello, hello)
+        answer = _parse_line(decode(line), Answer)
+        _check_role((answer.role,), self._role)
+        hello = answer.hello
+        transcript = _transcript(self._challenge, answer.nonce, hello)
         invitation_secret = self._lookup_secret(hello)
         for secret in [invitation_secret] if invitation_secret else self._keyring:
-            if hmac.compare_digest(proof, _mac(secret, f"{self._role} client", transcript)):
+            if hmac.compare_digest(answer.proof, _mac(secret, f"{self._role} client", transcript)):
                 break
         else:
             if hello.get("invitation") == JOIN_SECRET:
@@ -129,12 +165,12 @@ class ServerHandshake:
                 else "the client does not know this cluster's secret (MQ_HOME/cluster/secret)",
             )
         self.client_hello, self.secret = hello, secret
-        return encode({"v": 1, "proof": _mac(secret, f"{self._role} server", transcript).hex()})
+        return _encode_line(ServerProof(_mac(secret, f"{self._role} server", transcript)))
 
     @staticmethod
     def rejection(error: ControlError) -> bytes:
         """Return the line that rejects a client."""
-        return encode({"v": 1, "error": error.as_dict()})
+        return encode({"v": VERSION, "error": error.as_dict()})
 
 
 class ClientHandshake:
@@ -143,9 +179,9 @@ class ClientHandshake:
     def __init__(self, secret: bytes, role: str, hello: dict[str, Any] | None = None) -> None:
         self.secret = secret
         self._role = role
-        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._nonce = secrets.token_hex(NONCE_BYTES)
         self._hello = hello or {}
-        self._expected = b""
+        self._expected = ""
         self.server_hello: dict[str, Any] = {}
         """The server's identity. It can be trusted only after ``finish`` has returned."""
 
@@ -154,31 +190,17 @@ class ClientHandshake:
 
         Raise ``ControlError`` if the challenge is invalid or is for other roles.
         """
-        message = decode(line)
-        if "error" in message:
-            raise _decode_rejection(message["error"])
-        check_version(message)
-        _check_role(message.get("roles"), self._role)
-        nonce, self.server_hello = _nonce(message), _parse_hello(message)
-        transcript = _transcript(nonce, self._nonce, self.server_hello, self._hello)
+        challenge = _parse_server_line(line, Challenge)
+        _check_role(challenge.roles, self._role)
+        self.server_hello = challenge.hello
+        transcript = _transcript(challenge, self._nonce, self._hello)
         self._expected = _mac(self.secret, f"{self._role} server", transcript)
-        return encode(
-            {
-                "v": 1,
-                "role": self._role,
-                "nonce": self._nonce.hex(),
-                "hello": self._hello,
-                "proof": _mac(self.secret, f"{self._role} client", transcript).hex(),
-            }
-        )
+        proof = _mac(self.secret, f"{self._role} client", transcript)
+        return _encode_line(Answer(self._role, self._nonce, proof, self._hello))
 
     def finish(self, line: bytes) -> None:
         """Verify the server's HMAC. Raise ``ControlError`` if it is invalid or the server rejected this client."""
-        message = decode(line)
-        if "error" in message:
-            raise _decode_rejection(message["error"])
-        check_version(message)
-        if not self._expected or not hmac.compare_digest(_parse_proof(message), self._expected):
+        if not hmac.compare_digest(_parse_server_line(line, ServerProof).proof, self._expected):
             raise auth_failed(
                 "the server does not know this cluster's secret; check that the port belongs to this cluster"
             )
@@ -209,20 +231,38 @@ async def client_handshake(
     return handshake.server_hello
 
 
-def _decode_rejection(data: object) -> ControlError:
-    """Decode the error of a server that has not authenticated. Its text goes to logs and terminals."""
-    error = ControlError.from_wire(data)
-    return ControlError(error.code, escape_field(error.text))
+def _encode_line(line: Struct) -> bytes:
+    return encode({"v": VERSION, **structs.asdict(line)})
 
 
-def _mac(secret: bytes, label: str, transcript: bytes) -> bytes:
-    return hmac.digest(secret, label.encode() + b"\0" + transcript, "sha256")
+def _parse_line(message: dict[str, Any], kind: type[_Line]) -> _Line:
+    check_version(message)
+    return parse_handshake(message, kind)
 
 
-def _transcript(
-    server: bytes, client: bytes, server_hello: dict[str, Any], client_hello: dict[str, Any]
-) -> bytes:
-    return server + client + _digest(server_hello) + _digest(client_hello)
+def _parse_server_line(line: bytes, kind: type[_Line]) -> _Line:
+    message = decode(line)
+    if "error" in message:
+        error = ControlError.from_wire(message["error"])
+        # The server has not authenticated, and its text goes to logs and terminals.
+        raise ControlError(error.code, escape_field(error.text))
+    return _parse_line(message, kind)
+
+
+def parse_handshake(data: object, kind: type[_Line]) -> _Line:
+    """Validate a line or a hello, ignoring unknown fields. Raises ControlError ``auth``."""
+    try:
+        return convert(data, kind)
+    except (ValidationError, UnicodeEncodeError) as error:
+        raise auth_failed(f"the handshake is malformed: {error!s:.200}") from None
+
+
+def _mac(secret: bytes, label: str, transcript: bytes) -> str:
+    return hmac.digest(secret, label.encode() + b"\0" + transcript, "sha256").hex()
+
+
+def _transcript(challenge: Challenge, nonce: str, hello: dict[str, Any]) -> bytes:
+    return bytes.fromhex(challenge.nonce + nonce) + _digest(challenge.hello) + _digest(hello)
 
 
 def _digest(hello: dict[str, Any]) -> bytes:
@@ -235,34 +275,8 @@ def _digest(hello: dict[str, Any]) -> bytes:
     return hashlib.sha256(canonical).digest()
 
 
-def _check_role(expected: object, role: str) -> None:
-    if not isinstance(expected, list) or role not in expected:
+def _check_role(expected: tuple[str, ...], role: str) -> None:
+    if role not in expected:
         raise auth_failed(
             f"this is a {role} connection, but the other side expects {expected!r:.40}; check the port"
         )
-
-
-def _nonce(message: dict[str, Any]) -> bytes:
-    return _parse_hex(message, "nonce", NONCE_BYTES)
-
-
-def _parse_proof(message: dict[str, Any]) -> bytes:
-    return _parse_hex(message, "proof", hashlib.sha256().digest_size)
-
-
-def _parse_hex(message: dict[str, Any], key: str, size: int) -> bytes:
-    text = message.get(key)
-    try:
-        value = bytes.fromhex(text) if isinstance(text, str) else b""
-    except ValueError:
-        value = b""
-    if len(value) != size:
-        raise auth_failed(f"the handshake's {key!r} must be {size} bytes in hexadecimal, not {text!r:.80}")
-    return value
-
-
-def _parse_hello(message: dict[str, Any]) -> dict[str, Any]:
-    hello = message.get("hello", {})
-    if not isinstance(hello, dict):
-        raise auth_failed(f"the handshake's 'hello' must be an object, not {hello!r:.80}")
-    return hello

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from brokers.embedded.engine.control.open_literal import OpenLiteral
+
 EXPORTED_PAUSE_FIELD: Final = "delivery_pause"
 """The field of an exported queue that holds an operator's pause, as the parameters of ``pause_queue``."""
 MAX_NAME_CHARACTERS: Final = 200
 """The length to which the name of a message group is truncated."""
 
-PauseSource = Literal["operator", "argument", "policy"]
-BreakerState = Literal["closed", "open", "half-open"]
+PauseSource = OpenLiteral["operator", "argument", "policy"]
+BreakerState = OpenLiteral["closed", "open", "half-open"]
 """``closed``: messages flow. ``open``: waiting for the next probe. ``half-open``: a probe is unacked."""
 
 

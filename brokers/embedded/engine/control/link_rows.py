@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-LinkState = Literal["starting", "running", "blocked", "paused", "error", "stopped"]
+from brokers.embedded.engine.control.open_literal import OpenLiteral
+
+LinkState = OpenLiteral["starting", "running", "blocked", "paused", "error", "stopped"]
 """A ``blocked`` link is connected, but its destination accepts no messages. A ``stopped`` one runs on no node."""
 
 

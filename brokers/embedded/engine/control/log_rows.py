@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final
+
+from brokers.embedded.engine.control.open_literal import OpenLiteral
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 MAX_ENTRIES: Final = 200
 MAX_SEARCH_CHARS: Final = 200
 CURSOR: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,18}")
 
-ExitReason = Literal[
+ExitReason = OpenLiteral[
     "stopped", "out-of-memory", "signal", "fatal-error", "exit-code", "machine-lost", "supervisor-lost"
 ]
 

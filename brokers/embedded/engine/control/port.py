@@ -34,7 +34,7 @@ async def listen(
     """
 
     def accept(admission: Admission) -> _RoleSelector:
-        return _RoleSelector(acceptors, auth.Challenge(tuple(acceptors), hello()), admission)
+        return _RoleSelector(acceptors, auth.Challenge.create(tuple(acceptors), hello()), admission)
 
     get_context = None if tls is None else lambda: tls.server
     return await ConnectionLimiter.for_cluster_port().listen(

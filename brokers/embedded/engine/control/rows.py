@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
 import msgspec
 
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
-from brokers.embedded.engine.core.accounting import OwnerKind
+from brokers.embedded.engine.control.open_literal import OpenLiteral
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 
@@ -47,22 +47,27 @@ Row = dict[str, Any]
 Record = TypeVar("Record")
 P = ParamSpec("P")
 
-NodeState = Literal["running", "down", "starting", "draining"]
+NodeState = OpenLiteral["running", "down", "starting", "draining"]
 NodeStatus = Literal["running", "down", "starting", "draining", "drained", "stopping", "stopped"]
-QueueState = Literal["running", "electing", "no-quorum", "fenced"]
-ReplicaRole = Literal["leader", "follower", "learner", "fenced", "down"]
-DiscardReason = Literal["maxlen", "refused", "expired", "rejected", "delivery_limit", "no_route", "overtaken"]
+QueueState = OpenLiteral["running", "electing", "no-quorum", "fenced"]
+ReplicaRole = OpenLiteral["leader", "follower", "learner", "fenced", "down"]
+DiscardReason = OpenLiteral[
+    "maxlen", "refused", "expired", "rejected", "delivery_limit", "no_route", "overtaken"
+]
 """Why a queue lost a message. The ``x-death`` reasons mean that it has no dead letter exchange.
 
 ``refused``: it was full and rejected the publish. ``no_route``: the dead letter reached no queue.
 ``overtaken``: a stream's retention removed the message before a connected reader had received it.
 """
-ConnectionState = Literal["running", "blocked", "flow", "closing"]
+RestrictedResource = OpenLiteral["memory", "disk", "max-bytes"]
+ConnectionState = OpenLiteral["running", "blocked", "flow", "closing"]
 """``blocked``: an alarm or a restriction has paused publishing. ``flow``: it is briefly throttled."""
-QueueAction = Literal["declared", "deleted", "purged", "consumes", "left"]
+QueueAction = OpenLiteral["declared", "deleted", "purged", "consumes", "left"]
 """The actions of a client on a queue. ``left`` means that the client stopped consuming."""
-ChangeAction = Literal["declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"]
-ChangedResource = Literal[
+ChangeAction = OpenLiteral[
+    "declared", "deleted", "purged", "created", "changed", "closed", "imported", "called"
+]
+ChangedResource = OpenLiteral[
     "queue",
     "exchange",
     "binding",
@@ -145,7 +150,8 @@ class BucketCounts:
 class ResourceOwner:
     """The memory or disk space that one owner uses on a node. See docs/isolation.md."""
 
-    kind: OwnerKind
+    kind: str
+    """An ``accounting.OwnerKind``."""
     vhost: str
     """Empty for clients that have not logged in."""
     name: str
@@ -162,7 +168,7 @@ class Restriction:
     vhost: str
     queue: str
     """Empty for a virtual host that has reached its limit ``max-bytes``."""
-    resource: Literal["memory", "disk", "max-bytes"]
+    resource: RestrictedResource
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from brokers.embedded.engine.control.open_literal import OpenLiteral
 from brokers.embedded.engine.core.metadata.site import SiteRole as SiteRole
 
-LagReason = Literal["copying", "catching-up", "replacing", "no-source-leader", "no-leader"]
+LagReason = OpenLiteral["copying", "catching-up", "replacing", "no-source-leader", "no-leader"]
 """Why a queue is behind.
 
 - ``copying``: the standby reads a base snapshot, and has no complete state of the queue until that is done.

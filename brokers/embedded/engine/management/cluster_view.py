@@ -422,6 +422,8 @@ class ClusterRows(Component):
             "term": status.term,
             "voters": [self._directory.node_name(n) for n in status.membership.voters],
             "state": "running" if leader and has_quorum else "electing" if has_quorum else "no-quorum",
+            "format": self._peers.format,
+            "pending_format": self._directory.describe_pending_format(),
         }
 
     # -- for the control API --------------------------------------------------------------------------

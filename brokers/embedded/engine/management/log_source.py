@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Final
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import LoggedQueue, TopologySnapshot
 from brokers.embedded.engine.control.protocol import bad_params, conflict, not_found, timed_out, too_busy
@@ -158,7 +160,7 @@ class LogSource(ConfirmedReadsApi):
             position.term_history
         )
         if has_diverged or (not position.index and head.index > MAX_FULL_LOG_ENTRIES):
-            return head._replace(can_continue=False), b""
+            return structs.replace(head, can_continue=False), b""
         parts: list[bytes] = []
         index, last = position.index + 1, min(head.index, position.index + max_entries)
         while index <= last and max_bytes > 0:
@@ -169,12 +171,12 @@ class LogSource(ConfirmedReadsApi):
             except UnreadableRecord:
                 break  # The read has started the repair.
             except LookupError:
-                return head._replace(can_continue=False), b""
+                return structs.replace(head, can_continue=False), b""
             if any(map(is_tombstone, entries)):
-                return head._replace(can_continue=False), b""
+                return structs.replace(head, can_continue=False), b""
             parts.append(b"".join(map(encode_entry, entries)))
             index, max_bytes = entries[-1].index + 1, max_bytes - len(parts[-1])
-        return head._replace(size=sum(map(len, parts))), b"".join(parts)
+        return structs.replace(head, size=sum(map(len, parts))), b"".join(parts)
 
     async def do_open_log(self, command: api.OpenLog) -> api.OpenedLog:
         await self._catch_up(lambda: self._readable_replica(command.group).state.applied >= command.index)

@@ -6,6 +6,8 @@ import zlib
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import MAX_DATA_BYTES, conflict, no_quorum
 from brokers.embedded.engine.control.site_rows import ReplicationProgress
@@ -54,7 +56,7 @@ class SourceApi(SiteComponent):
         for answer in answers.values():
             poll, data = answer["poll"], answer["data"]
             if len(data) > room:  # Several nodes have a very large message. This one waits for a later round.
-                poll["heads"], data = [head._replace(size=0) for head in poll["heads"]], b""
+                poll["heads"], data = [structs.replace(head, size=0) for head in poll["heads"]], b""
             nodes.append(poll)
             parts.append(data)
             room -= len(data)

@@ -10,6 +10,8 @@ from math import inf
 from typing import Any
 from unittest.mock import patch
 
+from msgspec import structs
+
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONFLICT, ControlError
 from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
@@ -638,7 +640,7 @@ async def lagging_queue(pair: Pair) -> None:
     ) -> tuple[LogHead, bytes]:
         head, data = await read_log(source, replica, *arguments)
         info = source._state.by_group[replica.group]
-        return (head._replace(size=0), b"") if info.name == MOVED_QUEUE else (head, data)
+        return (structs.replace(head, size=0), b"") if info.name == MOVED_QUEUE else (head, data)
 
     with patch.object(LogSource, "_read_log", withhold_entries):
         pair.workload.start_consumers(["work"])

@@ -19,7 +19,7 @@ def run_handshake(server: ServerHandshake, client: ClientHandshake) -> None:
 
 
 def test_handshake_authenticates_both_sides_and_exchanges_hellos() -> None:
-    server = ServerHandshake(Keyring(SECRET), auth.PEER, auth.Challenge((auth.PEER,), {"node": 1}))
+    server = ServerHandshake(Keyring(SECRET), auth.PEER, auth.Challenge.create((auth.PEER,), {"node": 1}))
     client = ClientHandshake(SECRET, auth.PEER, {"node": 2, "boot": 77})
     run_handshake(server, client)
     assert server.client_hello == {"node": 2, "boot": 77}
@@ -79,7 +79,7 @@ def test_client_answer_cannot_be_altered_in_transit(key: str) -> None:
 
 
 def test_server_hello_cannot_be_altered_in_transit() -> None:
-    server = ServerHandshake(Keyring(SECRET), auth.PEER, auth.Challenge((auth.PEER,), {"node": 1}))
+    server = ServerHandshake(Keyring(SECRET), auth.PEER, auth.Challenge.create((auth.PEER,), {"node": 1}))
     challenge = json.loads(server.challenge()) | {"hello": {"node": 3}}
     answer = ClientHandshake(SECRET, auth.PEER).answer(json.dumps(challenge).encode())
     with pytest.raises(ControlError, match="does not know"):
@@ -93,10 +93,10 @@ def test_server_hello_cannot_be_altered_in_transit() -> None:
         (lambda line: b"[1]", "must be a JSON object"),
         (lambda line: b"[" * 4000, "not valid JSON"),
         (lambda line: line.replace(b'"v":1', b'"v":2'), "version 2"),
-        (lambda line: line.replace(b'"nonce":"', b'"nonce":"zz'), "'nonce' must be 32 bytes"),
-        (lambda line: line.replace(b'"proof":"', b'"proof":"00'), "'proof' must be 32 bytes"),
-        (lambda line: line.replace(b'"hello":{}', b'"hello":3'), "'hello' must be an object"),
-        (lambda line: line.replace(b'"proof":"', b'"proof":12,"x":"'), "'proof' must be 32 bytes"),
+        (lambda line: line.replace(b'"nonce":"', b'"nonce":"zz'), r"malformed: .* at `\$.nonce`"),
+        (lambda line: line.replace(b'"proof":"', b'"proof":"00'), r"malformed: .* at `\$.proof`"),
+        (lambda line: line.replace(b'"hello":{}', b'"hello":3'), r"malformed: .* at `\$.hello`"),
+        (lambda line: line.replace(b'"proof":"', b'"proof":12,"x":"'), r"malformed: .* at `\$.proof`"),
     ],
 )
 def test_malformed_answer_is_rejected_with_a_reason(

@@ -91,9 +91,9 @@ def test_existing_data_without_config_is_not_adopted_by_a_new_cluster(tmp_path: 
     ("change", "expected_error"),
     [
         ({"nodes": []}, "at least one node"),
-        ({"nodes": [3]}, "must be an object"),
-        ({"cluster_id": 7}, "'cluster_id' must be a non-empty string"),
-        ({"name": ""}, "'name' must be a non-empty string"),
+        ({"nodes": [3]}, "Expected `object`"),
+        ({"cluster_id": 7}, r"at `\$.cluster_id`"),
+        ({"name": ""}, r"at `\$.name`"),
     ],
 )
 def test_invalid_config_error_names_the_file(
@@ -112,7 +112,7 @@ def test_invalid_config_error_names_the_file(
         ({"id": 2}, "same id"),
         ({"name": "node2"}, "same name"),
         ({"name": "../x"}, "a node's name may contain only"),
-        ({"amqp": True}, "'amqp' must be an integer"),
+        ({"amqp": True}, r"at `\$.nodes\[0\].amqp`"),
         ({"amqp": 5673}, "would both be 5673"),
         ({"peer": 70000}, "'peer' must be an integer"),
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cProfile import Profile
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, ClassVar, get_args
 
@@ -12,14 +13,16 @@ from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core import formats
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.table import MAX_DEPTH, Timestamp
+from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.metadata import codec, commands, mqtt_changes, snapshot
 from brokers.embedded.engine.core.metadata.changes import CHANGES
 from brokers.embedded.engine.core.metadata.commands import Command, Proposal, UnknownCommand
 from brokers.embedded.engine.core.metadata.mqtt import Exchanges, Session
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.state_machine import Result
-from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
+from brokers.embedded.engine.core.metadata.topology import Binding, NodeInfo, ResourceKind, User
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
+from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from tests.unit.engine.metadata.support import Cluster, encode
 
 NEXT_FORMAT = NEWEST_FORMAT + 1
@@ -118,3 +121,32 @@ def test_the_codec_does_not_visit_each_qos2_exchange() -> None:
 
     count_calls(1)  # Fills the caches.
     assert count_calls(1000) < count_calls(1) + 100
+
+
+@dataclass(frozen=True)
+class NewUser(User):
+    is_locked: Annotated[bool, Since(NEXT_FORMAT)] = False
+
+
+def test_snapshot_with_a_newer_field_is_refused_during_an_upgrade(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(formats, "NEWEST_FORMAT", NEXT_FORMAT)
+    state = cluster.metadata.state
+    state.users["locked"] = NewUser("locked", "", (), is_locked=True)
+    with pytest.raises(formats.FormatTooOld):
+        snapshot.dump(state)
+
+
+def test_bootstrap_is_checked_against_the_format_that_it_sets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "NEWEST_FORMAT", NEXT_FORMAT)
+    monkeypatch.setattr(commands.Bootstrap, "SINCE_FORMAT", NEXT_FORMAT)
+    bootstrap = DefaultAccess.from_environment().bootstrap_command
+    assert commands.encode_proposal(Proposal(bootstrap("cluster", [], NEXT_FORMAT)), NEWEST_FORMAT)
+    with pytest.raises(AmqpError, match="needs cluster format"):
+        commands.encode_proposal(Proposal(bootstrap("cluster", [], NEWEST_FORMAT)), NEWEST_FORMAT)
+
+
+def test_unknown_field_in_the_value_of_a_dict_is_rejected() -> None:
+    with pytest.raises(ValueError, match="NodeInfo has no field newer"):
+        codec.decode(b'{"a":{"id":1,"name":"a","addresses":{},"newer":1}}', dict[str, NodeInfo])

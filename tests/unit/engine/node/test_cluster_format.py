@@ -20,9 +20,10 @@ from brokers.embedded.engine.core.metadata import site_pair
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
+from brokers.embedded.engine.core.metadata.topology import NodeInfo
 from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.node import site_guard
-from brokers.embedded.engine.node.cluster import membership
+from brokers.embedded.engine.node.cluster import directory, membership
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from brokers.embedded.engine.node.cluster.startup import Startup
 from tests.unit.engine.node.support import assemble
@@ -64,12 +65,47 @@ def test_format_is_not_raised_while_the_metadata_may_lack_an_older_node(
     assemble(
         membership.Memberships,
         local=MagicMock(),
+        directory=MagicMock(),
         peers=peers,
         replication=replication,
         guard=site_guard.SiteGuard(Metadata()),
         metadata=SimpleNamespace(state=SimpleNamespace(nodes={1: None, 2: None}, format=NEWEST_FORMAT)),
     ).check()
     assert (((NEXT_FORMAT,),) in peers.raise_format.call_args_list) == is_raised
+
+
+@pytest.mark.parametrize(
+    ("connected", "site_key", "reasons"),
+    [
+        ({2: NEWEST_FORMAT}, "key", ""),
+        ({2: NEXT_FORMAT}, "", "node1 runs an older release, node3 is unreachable"),
+        ({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "key", "node1 runs an older release"),
+    ],
+)
+def test_status_names_the_nodes_that_delay_a_raise(
+    connected: dict[int, int], site_key: str, reasons: str
+) -> None:
+    expected = reasons and f"The cluster cannot use format {NEXT_FORMAT} yet: {reasons}."
+    assert describe_pending_format(connected, site_key) == expected
+
+
+def test_status_names_the_other_site_if_it_delays_a_raise(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(directory, "NEWEST_FORMAT", NEXT_FORMAT)
+    assert "the other site" in describe_pending_format({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "key")
+    assert not describe_pending_format({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "")
+
+
+def describe_pending_format(connected: dict[int, int], site_key: str) -> str:
+    metadata = Metadata()
+    metadata.state.nodes = {node: NodeInfo(node, f"node{node}", {}) for node in (1, 2, 3)}
+    metadata.state.site = Site(key=site_key)
+    connections = {node: SimpleNamespace(newest_format=newest) for node, newest in connected.items()}
+    return assemble(
+        directory.ClusterDirectory,
+        metadata=metadata,
+        local=SimpleNamespace(me=SimpleNamespace(id=1)),
+        peers=SimpleNamespace(connections=connections, format=NEWEST_FORMAT),
+    ).describe_pending_format()
 
 
 def test_older_machine_is_not_admitted_once_the_format_is_recorded() -> None:

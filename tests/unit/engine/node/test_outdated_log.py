@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.auth import PeerHello
 from brokers.embedded.engine.core.peer_stream import frame_parts
 from brokers.embedded.engine.core.raft.codec import encode
 from brokers.embedded.engine.core.raft.messages import RequestVote
@@ -155,7 +156,7 @@ def test_repaired_log_is_not_distrusted_again_for_the_same_process(machine: Mach
 
 def test_handshake_does_not_replace_the_record_of_a_peer(machine: Machine) -> None:
     """The peer may crash before it has read the record."""
-    hello: dict[str, Any] = {"id": 2, "boot": 13, "time": [0, False], "logs": {}}
+    hello = PeerHello(2, "node2", "", 13, "", NEWEST_FORMAT, NEWEST_FORMAT, (0, False), {})
     with machine.running() as node:
         node.peers.record_position(2, 11, (3, 500))
         node.peers.process_hello(hello)

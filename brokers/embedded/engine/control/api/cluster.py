@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal, TypedDict
+from typing import TypedDict
 
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
@@ -15,7 +15,7 @@ from brokers.embedded.engine.control.api.base import (
 )
 from brokers.embedded.engine.control.log_rows import LEVELS, MAX_ENTRIES, NodeLog
 from brokers.embedded.engine.control.overview_rows import NodeDetails, RaftMember
-from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage, Row
+from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage, QueueState, Row
 from brokers.embedded.engine.control.site_rows import SiteRole
 
 
@@ -50,7 +50,10 @@ class MetadataStatus(TypedDict, total=False):
     leader: str | None
     term: int
     voters: list[str]
-    state: Literal["running", "electing", "no-quorum"]
+    state: QueueState
+    format: int
+    pending_format: str
+    """See ``ClusterDirectory.describe_pending_format``."""
 
 
 class ClusterStatus(TypedDict):

@@ -7,6 +7,7 @@ from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
+from brokers.embedded.engine.config import JoinResponse
 from brokers.embedded.engine.control.api.base import (
     Command,
     Integer,
@@ -56,7 +57,7 @@ class Discover(Command[MachineState]):
 
 
 @declare(JOIN, "write", timeout_s=30)
-class Join(Command[dict[str, Any]]):
+class Join(Command[JoinResponse]):
     """Add a machine with one node to the cluster, and return the argument for ``ClusterConfig.join``.
 
     A machine with the address of a lost machine replaces it and takes over its replicas. A machine that was

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, NamedTuple, TypedDict
+from typing import Literal, TypedDict
+
+from msgspec import Struct
 
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
@@ -129,7 +131,7 @@ class VerifyLog(Command[list[tuple[int, int]]]):
     """
 
 
-class Survivor(NamedTuple):
+class Survivor(Struct, frozen=True, array_like=True):
     """A surviving replica of a Raft group."""
 
     group: int

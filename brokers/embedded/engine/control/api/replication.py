@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypedDict
 
+from msgspec import Struct
+
 from brokers.embedded.engine.control.api.backups import (
     BackupChunk,
     BackupRead,
@@ -151,7 +153,7 @@ class SiteCountHere(Command[list[tuple[int, int]]]):
     firsts: Sequence[tuple[int, int]]
 
 
-class StandbyPosition(NamedTuple):
+class StandbyPosition(Struct, frozen=True, array_like=True):
     """The state of a standby's queue. It ``is_blank`` if it has no source and no history."""
 
     group: int
@@ -162,7 +164,7 @@ class StandbyPosition(NamedTuple):
     has_deferred: bool
 
 
-class StandbyAppend(NamedTuple):
+class StandbyAppend(Struct, frozen=True, array_like=True):
     """Log entries of ``sizes``, for a queue that is still at ``expected`` and, if one is given, has ``digest``."""
 
     group: int

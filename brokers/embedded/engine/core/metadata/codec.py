@@ -100,11 +100,11 @@ def decode(data: bytes, cls: type[_Value]) -> _Value:
     """Deserialize and validate a value. Raise ``ValueError`` if it is malformed or has an unknown field."""
     content = parse(data)
     value = msgspec.convert(content, cls)
-    _check_fields(content, value)
+    _reject_unknown_fields(content, value)
     return value
 
 
-def _check_fields(content: Any, value: Any) -> None:
+def _reject_unknown_fields(content: Any, value: Any) -> None:
     """Reject the unknown fields that msgspec has skipped. It has no option for that in a dataclass."""
     if content is value:
         return
@@ -117,7 +117,9 @@ def _check_fields(content: Any, value: Any) -> None:
         if unknown := content.keys() - names:
             raise ValueError(f"{cls.__name__} has no field {min(unknown)}")
         for name in content.keys() & nested:
-            _check_fields(content[name], getattr(value, name))
+            _reject_unknown_fields(content[name], getattr(value, name))
+    elif isinstance(value, dict):
+        _reject_unknown_fields([*content.values()], [*value.values()])
     elif isinstance(value, list | tuple):
         for pair in zip(content, value, strict=True):
-            _check_fields(*pair)
+            _reject_unknown_fields(*pair)

@@ -423,6 +423,8 @@ class UnknownCommand(Exception):
 
 def encode_proposal(proposal: Proposal, cluster_format: int) -> bytes:
     """Return the payload for the log. Raise ``AmqpError`` 406 unless every replica is able to decode it."""
+    if isinstance(proposal.command, Bootstrap):  # The metadata gets its format from this command.
+        cluster_format = proposal.command.format
     try:
         check_format(proposal, cluster_format)
         payload = codec.encode(proposal)

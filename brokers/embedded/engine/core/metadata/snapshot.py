@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
+from brokers.embedded.engine.core.formats import check_format
 from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata.events import (
     DefinitionsChanged,
@@ -110,8 +111,15 @@ def dump(state: MetadataState) -> bytes:
 def dump_in_parts(state: MetadataState) -> Iterator[bytes]:
     """Serialize the state as it is now, one resource at a time. Later changes do not affect the parts."""
     fields = {name: getattr(state, name) for name in _STATE_FIELDS}
-    head = codec.encode(Snapshot(**fields, relocated_groups=tuple(sorted(state.relocated_groups))))
-    return _join_object(head, {"vhosts": [*map(_dump_vhost, state.vhosts.values())]})
+    head = _encode(Snapshot(**fields, relocated_groups=tuple(sorted(state.relocated_groups))), state.format)
+    return _join_object(
+        head, {"vhosts": [_dump_vhost(vhost, state.format) for vhost in state.vhosts.values()]}
+    )
+
+
+def _encode(value: object, cluster_format: int) -> bytes:
+    check_format(value, cluster_format)
+    return codec.encode(value)
 
 
 def _join_object(head: bytes, arrays: Mapping[str, Iterable[Iterable[bytes]]]) -> Iterator[bytes]:
@@ -127,7 +135,7 @@ def _join_object(head: bytes, arrays: Mapping[str, Iterable[Iterable[bytes]]]) -
     yield b"}"
 
 
-def _dump_vhost(vhost: VHost) -> Iterator[bytes]:
+def _dump_vhost(vhost: VHost, cluster_format: int) -> Iterator[bytes]:
     saved = VHostSnapshot(
         vhost.name,
         vhost.description,
@@ -151,11 +159,12 @@ def _dump_vhost(vhost: VHost) -> Iterator[bytes]:
     )
     # The lists are copies and their items are immutable, so they can be encoded later.
     arrays = {
-        name: ([codec.encode(item)] for item in items)
+        name: ([_encode(item, cluster_format)] for item in items)
         for name, items in msgspec.structs.asdict(saved).items()
         if items and isinstance(items, list)
     }
-    return _join_object(codec.encode(msgspec.structs.replace(saved, **{name: [] for name in arrays})), arrays)
+    head = msgspec.structs.replace(saved, **{name: [] for name in arrays})
+    return _join_object(_encode(head, cluster_format), arrays)
 
 
 def load(data: bytes) -> MetadataState:

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from brokers.embedded.engine.core.queue.source_entries import Promotion
 from brokers.embedded.engine.core.queue.term_history import TermHistory
 
@@ -27,24 +29,24 @@ MAX_HOPS: Final = 2
 Mark = TypeVar("Mark")
 
 
-class ReadPosition(NamedTuple):
+class ReadPosition(Struct, frozen=True, array_like=True):
     """The last entry of ``group`` that a reader has stored. Without a ``checksum``, entries are only retained."""
 
     group: int
-    index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
+    index: int
     checksum: int | None
     term_history: TermHistory | None = None
     """The last term of the reader's copy. It lets a reader apply entries before it can compare the checksums."""
 
 
-class LogHead(NamedTuple):
+class LogHead(Struct, frozen=True, array_like=True):
     """The end of a log on its leader, and the ``size`` of its entries in the poll's data.
 
     ``can_continue`` is false if the entries after the ``ReadPosition`` are gone, or belong to another history.
     """
 
     group: int
-    index: int  # type: ignore[assignment]  # Raft's term; it shadows the unused tuple.index
+    index: int
     checksum: int
     can_continue: bool = True
     size: int = 0

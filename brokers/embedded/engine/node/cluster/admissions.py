@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, replace
-from typing import Any
+from dataclasses import replace
 
-from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.config import ClusterConfig, ClusterFile, JoinResponse, NodeConfig
 from brokers.embedded.engine.core.metadata.state import MetadataState
 
 
@@ -49,11 +48,11 @@ def find_admitted(
 
 def join_response(
     config: ClusterConfig, state: MetadataState, new_node: NodeConfig, secret: bytes, files: Mapping[str, str]
-) -> dict[str, Any]:
+) -> JoinResponse:
     """Build the cluster configuration that a joining machine receives and passes to ``ClusterConfig.join``."""
     # Lagging metadata can still list a node whose replacement, with a higher ID, has taken its name.
     others = {node.name: node for node in known_nodes(config, state) if node.host != new_node.host}
-    return {
+    content: ClusterFile = {
         "format": max(config.format, state.format),
         "cluster_id": config.cluster_id,
         "name": config.name,
@@ -61,7 +60,6 @@ def join_response(
         # Without a next ID, a founder starts as a voter: see ``initial_metadata_membership``.
         "next_id": 0 if new_node.id in config.founders else new_node.id + 1,
         "host": new_node.host,
-        "nodes": [asdict(node) for node in (others | {new_node.name: new_node}).values()],
-        "secret": secret.hex(),
-        "files": dict(files),
+        "nodes": tuple((others | {new_node.name: new_node}).values()),
     }
+    return {"config": content, "secret": secret.hex(), "files": dict(files)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.local_node import LocalNode
@@ -24,6 +25,22 @@ class ClusterDirectory:
     def node_name(self, node: int) -> str:
         info = self._metadata.state.nodes.get(node)
         return info.name if info is not None else f"node{node}"
+
+    def describe_pending_format(self) -> str:
+        """Return why the cluster does not use a format that some of its nodes support, or an empty string."""
+        state = self._metadata.state
+        supported = {node: connection.newest_format for node, connection in self._peers.connections.items()}
+        supported[self._local.me.id] = NEWEST_FORMAT
+        if (newest := max(supported.values())) <= self._peers.format:
+            return ""
+        reasons = ", ".join(
+            f"{info.name} {'runs an older release' if node in supported else 'is unreachable'}"
+            for node, info in state.nodes.items()
+            if supported.get(node, 0) < newest
+        )
+        if not reasons and state.site.key:
+            reasons = "the other site runs an older release or is unreachable"
+        return reasons and f"The cluster cannot use format {newest} yet: {reasons}."
 
     def queue_name(self, group: int) -> str:
         """Return a description of a queue for log lines and error messages."""

@@ -17,11 +17,10 @@ from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec import Struct
-
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig, normalize_host
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.auth import PeerHello
 from brokers.embedded.engine.control.client import Endpoint, NodeUnreachable, send_once
 from brokers.embedded.engine.control.protocol import ControlError, LineStream, bad_params, validate
 from brokers.embedded.engine.hosts import LOOPBACK
@@ -39,11 +38,6 @@ MAX_SEARCH_INTERVAL_S: Final = 4.0
 """The search interval doubles up to this limit while a node is unreachable. A starting node announces itself."""
 
 _log = logging.getLogger(__name__)
-
-
-class _Hello(Struct):
-    id: int
-    host: str
 
 
 class DiscoveredNode(NamedTuple):
@@ -163,7 +157,7 @@ class PeerLocator(Api):
                 stream = LineStream(*await asyncio.open_connection(address, port, ssl=tls.client))
                 try:
                     certificate = stream.certificate
-                    hello = validate((await stream.read()).get("hello"), _Hello, "hello")
+                    hello = validate((await stream.read()).get("hello"), PeerHello, "hello")
                 finally:
                     stream.abort()
             node = self._remote_nodes().get(hello.id)

@@ -22,6 +22,7 @@ from brokers.embedded.engine.config import (
     SITE_OPERATIONS,
     ClusterConfig,
     ConfigError,
+    JoinResponse,
     NodeConfig,
 )
 from brokers.embedded.engine.control import api, protocol
@@ -239,14 +240,14 @@ class Machines(Api):
             )
         return invitation[0]
 
-    async def do_join(self, command: api.Join) -> dict[str, Any]:
+    async def do_join(self, command: api.Join) -> JoinResponse:
         try:
             return await self._join(command)
         except ControlError as error:
             _log.warning("rejected the join request of machine %.60r: %s", command.host, error.text)
             raise
 
-    async def _join(self, command: api.Join) -> dict[str, Any]:
+    async def _join(self, command: api.Join) -> JoinResponse:
         name, host, zone = command.invitation, command.host, command.zone
         if not ZONE_PATTERN.fullmatch(zone):
             raise bad_params(f"{zone!r:.60} is not a valid zone name")

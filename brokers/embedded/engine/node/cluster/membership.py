@@ -57,6 +57,8 @@ class Memberships:
         self._scheduler = cluster.scheduler
         self._peers = cluster.peers
         self._guard = cluster.guard
+        self._directory = cluster.directory
+        self._logged_reason = ""
         self._replication = cluster.replication
         self._service = service
         self._queues = queues
@@ -213,6 +215,9 @@ class Memberships:
                 peers.format,
             )
             self._submit(commands.RaiseFormat(peers.format))
+        elif (reason := self._directory.describe_pending_format()) and reason != self._logged_reason:
+            self._logged_reason = reason
+            _log.warning("%s", reason)
 
     def _submit(self, command: commands.Command) -> None:
         self._has_pending_command = True

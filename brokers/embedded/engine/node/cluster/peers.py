@@ -22,6 +22,8 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Any, Final, Protocol, cast
 
+from msgspec import structs
+
 from brokers.embedded.engine import machine_keys, resolver
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import NodeConfig, local_address
@@ -135,7 +137,7 @@ class PeerConnection(asyncio.Protocol):
         elif self._challenge is not None:
             self._handshake = auth.ServerHandshake(keyring, auth.PEER, self._challenge)
         else:
-            challenge = auth.Challenge((auth.PEER,), self._peers.hello())
+            challenge = auth.Challenge.create((auth.PEER,), self._peers.hello())
             self._handshake = server = auth.ServerHandshake(keyring, auth.PEER, challenge)
             transport.write(server.challenge())
 
@@ -193,11 +195,12 @@ class PeerConnection(asyncio.Protocol):
             try:
                 if isinstance(handshake, auth.ServerHandshake):
                     reply = handshake.receive(line)
-                    hello = handshake.client_hello
+                    hello = auth.parse_handshake(handshake.client_hello, auth.PeerHello)
                 elif not self._has_answered:
                     answer = handshake.answer(line)
+                    hello = auth.parse_handshake(handshake.server_hello, auth.PeerHello)
                     # With an answer, the wrong node would replace its working connection with this one.
-                    if problem := self._peers.address_problem(handshake.server_hello, self._expected):
+                    if problem := self._peers.address_problem(hello, self._expected):
                         raise auth_failed(problem)
                     self.transport.write(answer)
                     self._has_answered = True
@@ -205,7 +208,7 @@ class PeerConnection(asyncio.Protocol):
                 else:
                     reply = b""
                     handshake.finish(line)
-                    hello = handshake.server_hello
+                    hello = auth.parse_handshake(handshake.server_hello, auth.PeerHello)
                 expected, self.certificate = self._identity()
                 self.secret = handshake.secret
                 if self.secret not in self._peers.keyring:
@@ -232,14 +235,13 @@ class PeerConnection(asyncio.Protocol):
             return peer, self._peers.certificate_of(peer)
         return self._expected, machine_keys.peer_certificate(self.transport.get_extra_info("ssl_object"))
 
-    def _authenticated(self, hello: dict[str, Any]) -> None:
+    def _authenticated(self, hello: auth.PeerHello) -> None:
         self._handshake = None
         self._timer.cancel()
         if self._admission is not None:
             self._admission.authenticated()
-        self.node, self.boot = int(hello["id"]), int(hello["boot"])
-        self.newest_format = int(hello["newest"])
-        self.host = str(hello["host"])
+        self.node, self.boot = hello.id, hello.boot
+        self.newest_format, self.host = hello.newest, hello.host
         self._peers.process_hello(hello)
         self._peers.on_authenticated(self, self.boot)
 
@@ -387,52 +389,42 @@ class Peers:
         return "" if other is None else other.certificate
 
     def hello(self) -> dict[str, Any]:
-        """Return this node's handshake data: identity, format versions, time and the peers' synced log
-        positions.
-        """
+        """Return this node's ``PeerHello`` as plain JSON."""
+        me, clock = self._me, (self._clock.now(), self._clock.in_use)
         records = [(node, *self._sync_marker.read(node)) for node in self._peer_configs]
-        return {
-            "id": self._me.id,
-            "name": self._me.name,
-            "host": self._me.host,
-            "boot": self._boot,
-            "cluster": self._cluster,
-            "format": self.format,
-            "newest": NEWEST_FORMAT,
-            "time": [self._clock.now(), self._clock.in_use],
-            "logs": {str(node): [boot, *position] for node, boot, position in records if boot},
-        }
+        logs = {str(node): (boot, position[0], position[1]) for node, boot, position in records if boot}
+        return structs.asdict(
+            auth.PeerHello(
+                me.id, me.name, me.host, self._boot, self._cluster, self.format, NEWEST_FORMAT, clock, logs
+            )
+        )
 
-    def process_hello(self, hello: dict[str, Any]) -> None:
+    def process_hello(self, hello: auth.PeerHello) -> None:
         """Process a peer's handshake data: its time, and its record of how far this node had synced its log.
 
         This node's record of the peer's log stays unchanged until the peer's first heartbeat, which shows that
         the peer has checked it.
         """
-        self._clock.on_peer_time(*hello["time"])
-        boot, segment, size = hello["logs"].get(str(self._me.id), (self._boot, *ZERO_POSITION))
-        self._on_peer_record(int(hello["id"]), boot, (segment, size))
+        self._clock.on_peer_time(*hello.time)
+        boot, segment, size = hello.logs.get(str(self._me.id), (self._boot, *ZERO_POSITION))
+        self._on_peer_record(hello.id, boot, (segment, size))
 
     def record_position(self, node: int, boot: int, position: Position) -> None:
         """Record that ``node``, running with the boot ID ``boot``, has synced its log up to ``position``."""
         if position != ZERO_POSITION:
             self._sync_marker.record(node, boot, position)
 
-    def rejection_reason(self, hello: dict[str, Any], expected: int | None, certificate: str = "") -> str:
+    def rejection_reason(self, hello: auth.PeerHello, expected: int | None, certificate: str = "") -> str:
         """Return why a peer that knows the secret must still be rejected, or an empty string."""
-        if hello.get("cluster") != self._cluster:
-            return f"the peer belongs to cluster {hello.get('cluster')!r}, not {self._cluster!r}"
-        if not all(isinstance(hello.get(key), int) for key in ("id", "boot", "format", "newest")):
-            return (
-                f"the peer's handshake lacks a valid node ID, boot ID or data format version: {hello!r:.200}"
-            )
-        if hello["newest"] < self.format:
+        if hello.cluster != self._cluster:
+            return f"the peer belongs to cluster {hello.cluster!r}, not {self._cluster!r}"
+        if hello.newest < self.format:
             return OUTDATED_PEER_ERROR
-        if hello["format"] > NEWEST_FORMAT:
+        if hello.format > NEWEST_FORMAT:
             return OUTDATED_NODE_ERROR
         if problem := self.address_problem(hello, expected):
             return problem
-        node_id = hello["id"]
+        node_id = hello.id
         if not self.is_trusted(node_id, certificate):
             return (
                 f"the cluster has no node {node_id} on the peer's machine; if that node was removed, stop it"
@@ -442,7 +434,7 @@ class Peers:
             self._tls is not None
             and connection is not None
             and not connection.closed
-            and connection.boot != hello["boot"]
+            and connection.boot != hello.boot
         ):
             # The connection of a process that has ended closes, or times out, before long.
             return (
@@ -450,17 +442,17 @@ class Peers:
             )
         return ""
 
-    def address_problem(self, hello: dict[str, Any], expected: int | None) -> str:
+    def address_problem(self, hello: auth.PeerHello, expected: int | None) -> str:
         """Return an error text if the peer has an unexpected node ID or an unverified new host, or else ""."""
-        node_id = hello.get("id")
-        if hello.get("cluster") != self._cluster or not isinstance(node_id, int):
+        node_id = hello.id
+        if hello.cluster != self._cluster:
             return ""
         if node_id == self._me.id or (expected is not None and node_id != expected):
             return f"the peer is node {node_id}, but node {expected} was expected"
         known = self._peer_configs.get(node_id)
-        if self._tls is not None and known is not None and (host := hello.get("host")) != known.host:
+        if self._tls is not None and known is not None and hello.host != known.host:
             # It may be a copy of that node. ``PeerLocator`` decides.
-            return f"the move of {known.name} from {known.host} to {host!r:.260} is not verified yet"
+            return f"the move of {known.name} from {known.host} to {hello.host!r:.260} is not verified yet"
         return ""
 
     def is_trusted(self, node: Any, certificate: str) -> bool:

@@ -97,7 +97,6 @@ class Replication:
     ) -> None:
         self._loop = loop
         self._format = format_
-        self._is_upgrading = True
         self._me = me
         self._boot = boot
         self._sync_marker = sync_marker
@@ -187,9 +186,8 @@ class Replication:
 
         Raise ``FormatTooOld`` for a queue entry that the cluster's format does not allow.
         """
-        if self._is_upgrading and group != METADATA_GROUP:
-            check_entry_format(payload, format_ := self._format())
-            self._is_upgrading = format_ < NEWEST_FORMAT
+        if group != METADATA_GROUP:
+            check_entry_format(payload, self._format())
         proposal = self.multi.propose(group, payload)
         if proposal is not None and group not in self._timed_proposals:
             # The event loop's clock counts whole milliseconds, and a commit can take less.

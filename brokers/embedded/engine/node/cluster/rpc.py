@@ -13,6 +13,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import Struct, convert, structs
+
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import (
     ControlError,
@@ -66,6 +68,20 @@ calling_user: ContextVar[str] = ContextVar("calling_user", default="")
 """The broker user for whom the current task executes a control API call, or empty if the caller names none."""
 
 _log = logging.getLogger(__name__)
+
+
+class Call(Struct):
+    call: int
+    method: str
+    params: Params
+    clock: int | None = None
+    """The last clock value that the receiver has sent to the caller."""
+
+
+class Reply(Struct):
+    reply: int
+    result: Any = None
+    error: dict[str, Any] | None = None
 
 
 class RpcDispatcher:
@@ -166,15 +182,9 @@ class RpcDispatcher:
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[call_id] = node, answer
         name = self._directory.node_name(node)
-        message = {
-            "call": call_id,
-            "method": method,
-            "params": params,
-            "clock": self._lease.peer_clock(node),
-        }
         make_error = timed_out if api.is_retryable(method) else outcome_unknown
         try:
-            if not self._send(node, message):
+            if not self._send(node, call_id, Call(call_id, method, params, self._lease.peer_clock(node))):
                 raise timed_out(f"{name} is unreachable")
             async with asyncio.timeout(timeout_s):
                 return await answer
@@ -208,18 +218,19 @@ class RpcDispatcher:
     def receive(self, node: int, message: dict[str, Any]) -> bool:
         """Handle a call or a reply from a peer. Return False if the message is neither."""
         if "call" in message:
-            task = asyncio.get_running_loop().create_task(self._handle_call(node, message))
+            task = asyncio.get_running_loop().create_task(self._handle_call(node, convert(message, Call)))
             self._handler_tasks.add(task)
             task.add_done_callback(self._handler_tasks.discard)
             return True
         if "reply" not in message:
             return False
-        _, future = self._pending.get(message["reply"], (0, None))
+        reply = convert(message, Reply)
+        _, future = self._pending.get(reply.reply, (0, None))
         if future is not None and not future.done():
-            if "error" in message:
-                future.set_exception(ControlError.from_wire(message["error"]))
+            if reply.error is not None:
+                future.set_exception(ControlError.from_wire(reply.error))
             else:
-                future.set_result(message["result"])
+                future.set_result(reply.result)
         return True
 
     def peer_down(self, node: int) -> None:
@@ -228,36 +239,34 @@ class RpcDispatcher:
             if peer == node and not answer.done():
                 answer.set_exception(ConnectionResetError())
 
-    async def _handle_call(self, node: int, message: dict[str, Any]) -> None:
-        reply: dict[str, Any] = {"reply": message["call"]}
+    async def _handle_call(self, node: int, call: Call) -> None:
+        reply = Reply(call.call)
         try:
-            self._check_age(message)
-            reply["result"] = await self.call(message["method"], message["params"])
+            self._check_age(call)
+            reply.result = await self.call(call.method, call.params)
         except ControlError as error:
-            reply["error"] = error.as_dict()
+            reply.error = error.as_dict()
         except Exception as error:
             _log.exception(
-                "remote call %r from node %d failed with an unexpected exception", message["method"], node
+                "remote call %r from node %d failed with an unexpected exception", call.method, node
             )
-            reply["error"] = ControlError.from_exception(message["method"], error).as_dict()
-        self._send(node, reply)
+            reply.error = ControlError.from_exception(call.method, error).as_dict()
+        self._send(node, call.call, reply)
 
-    def _check_age(self, message: dict[str, Any]) -> None:
+    def _check_age(self, call: Call) -> None:
         """Raise ControlError ``timeout`` for a delayed call: its caller may have reported a failure by now."""
-        echoed_clock = message.get("clock")
-        if echoed_clock is None or api.is_retryable(message["method"]):
+        if call.clock is None or api.is_retryable(call.method):
             return
-        if (age := self._lease.age_of(echoed_clock)) > MAX_CALL_AGE_S:
+        if (age := self._lease.age_of(call.clock)) > MAX_CALL_AGE_S:
             raise timed_out(
-                f"the call {message['method']!r} reached {self._local.me.name} after {age:.1f} s, too "
+                f"the call {call.method!r} reached {self._local.me.name} after {age:.1f} s, too "
                 "late to be run safely; try again"
             )
 
-    def _send(self, node: int, message: dict[str, Any]) -> bool:
+    def _send(self, node: int, call_id: int, envelope: Call | Reply) -> bool:
+        message, data = protocol.split_data(structs.asdict(envelope))
         # One lane per call, so that a large reply does not delay other calls.
-        lane = message.get("call", message.get("reply"))
-        message, data = protocol.split_data(message)
-        sent = self._peers.send(node, JSON, [json.dumps(message).encode() + b"\n", data], ("call", lane))
+        sent = self._peers.send(node, JSON, [json.dumps(message).encode() + b"\n", data], ("call", call_id))
         self._peers.flush()
         return sent
 

@@ -1,4 +1,4 @@
-"""``python -m brokers.embedded.engine.node --home MQ_HOME --name node1``: run one node until SIGTERM.
+"""``python -m brokers.embedded.engine.node_main --home MQ_HOME --name node1``: run one node until SIGTERM.
 
 The exit status is 0 after a clean shutdown, 1 after a fatal error, and 2 if the node could not start.
 """
@@ -30,7 +30,7 @@ _log = logging.getLogger("brokers.embedded.engine.node")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m brokers.embedded.engine.node", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m brokers.embedded.engine.node_main", description=__doc__)
     parser.add_argument("--home", type=Path, required=True, help="the data directory (MQ_HOME)")
     parser.add_argument("--name", required=True, help="the name of this node in cluster.json")
     options = parser.parse_args()
