@@ -158,6 +158,7 @@ def can_export_queue(context: template.Context, vhost: str, name: str) -> bool:
 register.simple_tag(client_snippets.publish_snippets)
 register.simple_tag(is_container)
 register.simple_tag(navigation.visible_section_groups)
+register.filter(navigation.page_label)
 register.filter(as_sentence)
 
 

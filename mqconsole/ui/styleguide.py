@@ -47,7 +47,6 @@ def _context() -> dict[str, Any]:
             "failed",
         ],
         "tones": ["", "good", "warn", "bad"],
-        "crumbs": [("Queues", "#"), ("orders", "#")],
         "tabs": [("Overview", "#", True), ("Messages", "#", False), ("History", "#", False)],
         "samples": client_snippets.publish_snippets(""),
         "plan": {"lines": lines, "warnings": ["3 messages are unacknowledged and will be skipped."]},

@@ -108,6 +108,12 @@ TABS: Final[Mapping[str, Mapping[str, str | Promise]]] = {
 """The rows of tabs, by the URL name of their first tab. A later tab can have a second row of its own."""
 
 
+def page_label(name: str) -> str | Promise:
+    """Return the label of the section or tab with the URL name ``name``. A tab's second row takes precedence."""
+    tabs = {page: label for row in TABS.values() for page, label in row.items()}
+    return (tabs | {section.name: section.title for group in GROUPS for section in group})[name]
+
+
 def visible_tabs(name: str, cluster: Cluster, path: str) -> Iterator[tuple[str | Promise, str, bool]]:
     """Yield (label, URL, is active) for each tab in ``TABS[name]`` that the user may open."""
     for page, label in TABS[name].items():
