@@ -180,6 +180,23 @@ def select_options(choices: Iterable[Any], selected: object = "", empty: object 
     )
 
 
+@register.simple_tag
+def checkbox(name: str, label: object, is_checked: object, value: object = "on") -> SafeString:
+    """Render a labeled checkbox."""
+    return _choice("checkbox", name, value, label, bool(is_checked))
+
+
+@register.simple_tag
+def radio(name: str, value: object, label: object, selected: object) -> SafeString:
+    """Render a labeled radio button, which is checked if ``selected`` is its value."""
+    return _choice("radio", name, value, label, value == selected)
+
+
+def _choice(input_type: str, name: str, value: object, label: object, is_checked: bool) -> SafeString:
+    markup = '<label class="choice"><input type="{}" name="{}" value="{}"{}> <span>{}</span></label>'
+    return format_html(markup, input_type, name, value, " checked" if is_checked else "", label)
+
+
 @register.filter
 def field_errors(field: BoundField) -> SafeString:
     """Render a form field's validation errors."""
