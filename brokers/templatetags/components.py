@@ -181,6 +181,15 @@ def select_options(choices: Iterable[Any], selected: object = "", empty: object 
 
 
 @register.simple_tag
+def filter_select(
+    name: str, label: str, choices: Iterable[Any], selected: object, *, empty: str
+) -> SafeString:
+    """Render the drop-down list of a filter. ``label`` is for screen readers. See ``select_options``."""
+    options = select_options(choices, selected, empty)
+    return format_html('<select name="{}" aria-label="{}">{}</select>', name, label, options)
+
+
+@register.simple_tag
 def checkbox(name: str, label: object, is_checked: object, value: object = "on") -> SafeString:
     """Render a labeled checkbox."""
     return _choice("checkbox", name, value, label, bool(is_checked))
