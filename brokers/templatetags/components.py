@@ -97,6 +97,16 @@ def dialog_link(context: template.Context, url_name: str, *args: object, **query
 
 
 @register.simple_tag(takes_context=True)
+def dialog_submit(context: template.Context, url_name: str) -> SafeString:
+    """Return the attributes of a button that opens the dialog ``url_name`` with the values of its form."""
+    return format_html(
+        'type="submit" formaction="{0}" hx-get="{0}" hx-include="closest form" hx-target="#dialog" '
+        'hx-swap="innerHTML"',
+        reverse(url_name, args=(context["cluster"].slug,)),
+    )
+
+
+@register.simple_tag(takes_context=True)
 def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, str]:
     """Return the ``label``, ``link`` and ``audience`` of the dialog that reduces an owner's usage, if any."""
     label, audience, key = _("Close…"), "operators-only", (owner.vhost, owner.name)
