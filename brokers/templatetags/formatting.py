@@ -21,7 +21,7 @@ from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle
 from brokers.framework.ui.message_display import decode_table_value
-from brokers.text import naming
+from brokers.text import naming, plurals
 from brokers.text.formatting import (
     UNKNOWN,
     abbreviate,
@@ -47,6 +47,8 @@ register.filter(percent)
 register.filter(millis)
 register.filter(duration)
 register.filter(latency)
+register.filter("message_count", plurals.messages)
+register.filter("queue_count", plurals.queues)
 
 
 @register.filter
