@@ -43,11 +43,9 @@ class SuppressionsPage(AlertsTab):
     def context(self, state: State) -> dict[str, Any]:
         now = timezone.now()
         rows = list(self.rows())
-        return {
-            "current": [row for row in rows if not has_ended(row, now)],
-            "past": [row for row in rows if has_ended(row, now) and now - row.ends < HISTORY_PERIOD],
-            "now": now,
-        }
+        current = [(row, False) for row in rows if not has_ended(row, now)]
+        past = [(row, True) for row in rows if has_ended(row, now) and now - row.ends < HISTORY_PERIOD]
+        return {"rows": current + past, "now": now}
 
 
 def applies_to(cluster: Cluster) -> Q:
