@@ -51,7 +51,6 @@ class ClientsPage(ListingPage):
             "kind": self.kind,
             "row_template": f"connections/_{self.kind}.html",
             "states": self.filter_choices.get("state"),
-            "filter_values": self.params,
             "list_name": f"{self.kind}s",
             "shown": urlencode(self.view_params),
             "nodes": sorted(state.nodes),

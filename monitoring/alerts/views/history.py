@@ -17,7 +17,7 @@ from monitoring.alerts.views.active import VIEW_ALERTS, AlertsTab
 from monitoring.alerts.views.filters import history, history_filters
 from monitoring.alerts.views.rule_descriptions import rule_name
 from monitoring.models import Alert, Rule
-from monitoring.models.alerts import Severity, SubjectKind
+from monitoring.models.alerts import Severity
 
 COLUMNS: Final = (
     "id", "rule", "severity", "state", "kind", "subject", "text", "started", "fired", "acknowledged",
@@ -40,7 +40,6 @@ class AlertsHistoryPage(AlertsTab):
             "alerts": alerts,
             "rules": {rule.slug: rule_name(rule) for rule in Rule.objects.all()},
             "severities": [*reversed(Severity.choices)],
-            "kinds": SubjectKind.choices,
             "states": [choice for choice in Alert.State.choices if choice[0] != Alert.State.PENDING],
         }
 

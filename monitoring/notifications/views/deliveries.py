@@ -59,9 +59,7 @@ class DeliveriesPage(NotificationsPart):
             "text": notification.payload.get("text", ""),
             "alert": notification.alert
             and reverse("alert", args=(notification.alert.cluster.slug, notification.alert.pk)),
-            "attempts": attempts,
             "last": attempts[-1] if attempts else None,
-            "is_batched": notification.batch is not None,
             "can_retry": notification.state in RETRYABLE_STATES and notification.change_id is not None,
         }
 

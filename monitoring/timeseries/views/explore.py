@@ -112,10 +112,9 @@ class ExploreView(ClusterView):
         added, error = self._resolve_added(query, request.GET.get("add", "").strip()[:MAX_NAME_LENGTH])
         existing = self._existing_subjects(query)
         names = tuple(dict.fromkeys((*existing, *added)))[:MAX_SERIES]
-        suggested: tuple[str, ...] = ()
         if not names and query.kind != "cluster":
             # Preselect a few subjects so that the page is not empty.
-            names = suggested = tuple(store.subjects(self.cluster.pk, query.kind, "", 3))
+            names = tuple(store.subjects(self.cluster.pk, query.kind, "", 3))
         unknown_errors = [_unknown_subject_error(name) for name in query.names if name not in existing]
         errors = (*query.errors, *unknown_errors, *((error,) if error else ()))
         query = replace(query, names=names, errors=errors)
@@ -126,7 +125,6 @@ class ExploreView(ClusterView):
             "kinds": SUBJECT_KIND_PLURALS,
             "charts": charts,
             "unselected_metrics": _unselected_metrics(query),
-            "suggested": suggested,
             "max_series": MAX_SERIES,
             "path": reverse("explore", args=(self.cluster.slug,)),
             "empty": not any(not chart.drawing.empty for chart in charts),

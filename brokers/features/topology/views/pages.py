@@ -199,13 +199,10 @@ class ExchangesPage(ListingPage):
 
     def context(self, state: State) -> dict[str, Any]:
         result = self.query_cluster(("exchanges", self.query), lambda: self.fetch_listing(self.query))
-        listing: Listing[ExchangeRow] | None = result["query_result"]
         return {
             **result,
-            **self.listing_context(listing),
-            "silent": listing.silent if listing else (),
+            **self.listing_context(result["query_result"]),
             "can_publish": "publish" not in self.cluster.adapter().unsupported_capabilities,
-            "filter_values": self.params,
             "vhosts": sorted({"/", *state.vhosts}),
         }
 
