@@ -97,6 +97,16 @@ def dialog_link(context: template.Context, url_name: str, *args: object, **query
 
 
 @register.simple_tag(takes_context=True)
+def dialog_submit(context: template.Context, url_name: str) -> SafeString:
+    """Return the attributes of a button that opens the dialog ``url_name`` with the values of its form."""
+    return format_html(
+        'type="submit" formaction="{0}" hx-get="{0}" hx-include="closest form" hx-target="#dialog" '
+        'hx-swap="innerHTML"',
+        reverse(url_name, args=(context["cluster"].slug,)),
+    )
+
+
+@register.simple_tag(takes_context=True)
 def owner_action(context: template.Context, owner: ResourceOwner) -> dict[str, str]:
     """Return the ``label``, ``link`` and ``audience`` of the dialog that reduces an owner's usage, if any."""
     label, audience, key = _("Close…"), "operators-only", (owner.vhost, owner.name)
@@ -158,6 +168,7 @@ def can_export_queue(context: template.Context, vhost: str, name: str) -> bool:
 register.simple_tag(client_snippets.publish_snippets)
 register.simple_tag(is_container)
 register.simple_tag(navigation.visible_section_groups)
+register.filter(navigation.page_label)
 register.filter(as_sentence)
 
 
@@ -177,6 +188,32 @@ def select_options(choices: Iterable[Any], selected: object = "", empty: object 
             for value, text in ([("", empty)] if empty else []) + rows
         ),
     )
+
+
+@register.simple_tag
+def filter_select(
+    name: str, label: str, choices: Iterable[Any], selected: object, *, empty: str
+) -> SafeString:
+    """Render the drop-down list of a filter. ``label`` is for screen readers. See ``select_options``."""
+    options = select_options(choices, selected, empty)
+    return format_html('<select name="{}" aria-label="{}">{}</select>', name, label, options)
+
+
+@register.simple_tag
+def checkbox(name: str, label: object, is_checked: object, value: object = "on") -> SafeString:
+    """Render a labeled checkbox."""
+    return _choice("checkbox", name, value, label, bool(is_checked))
+
+
+@register.simple_tag
+def radio(name: str, value: object, label: object, selected: object) -> SafeString:
+    """Render a labeled radio button, which is checked if ``selected`` is its value."""
+    return _choice("radio", name, value, label, value == selected)
+
+
+def _choice(input_type: str, name: str, value: object, label: object, is_checked: bool) -> SafeString:
+    markup = '<label class="choice"><input type="{}" name="{}" value="{}"{}> <span>{}</span></label>'
+    return format_html(markup, input_type, name, value, " checked" if is_checked else "", label)
 
 
 @register.filter
