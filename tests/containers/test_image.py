@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import stat
 from collections.abc import Iterator
@@ -14,10 +13,8 @@ from typing import Any, Final
 
 import pytest
 
-from brokers.embedded.engine import RELEASE, __version__
-from mqconsole.paths import SOURCE_ROOT
+from brokers.embedded.engine import __version__
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
-from tests.containers import images
 from tests.containers.compose import Compose
 from tests.containers.podman import Container, Podman, execute
 from tests.containers.traffic import Traffic
@@ -69,23 +66,6 @@ def snapshot(directory: Path) -> dict[Path, tuple[int, int, int, int]]:
     """Return the owner, mode, size and change time of everything in ``directory``."""
     statuses = {path: path.lstat() for path in (directory, *directory.rglob("*"))}
     return {path: (s.st_uid, s.st_mode, s.st_size, s.st_ctime_ns) for path, s in statuses.items()}
-
-
-@pytest.mark.extended
-def test_make_image_builds_the_image_with_its_health_check_and_version(podman: Podman) -> None:
-    require_program("make", "make")
-    images.product_image()  # Its layers are reused.
-    # Like every build, this one needs the host's network.
-    engine = shlex.join(podman.command[len(podman.enter_namespace) :])
-    arguments = shlex.join([*images.build_options(images.stand_in("python")), *images.ca_bundle_options()])
-    variables = ["IMAGE=made", f"CONTAINER_ENGINE={engine}", f"IMAGE_ARGS={arguments}"]
-    execute(
-        ["make", "-C", SOURCE_ROOT, "image", *variables], env=podman.env, timeout_s=images.BUILD_TIMEOUT_S
-    )
-    (details,) = json.loads(podman.output("image", "inspect", "made"))
-    assert details["Healthcheck"]["Test"] == ["CMD", "mqconsole", "cluster", "health", "serving"]
-    assert details["Labels"]["org.opencontainers.image.version"] == RELEASE
-    assert RELEASE in podman.output("run", "--rm", "--network=none", "made", "mqconsole", "--version")
 
 
 @pytest.mark.extended

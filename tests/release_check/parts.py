@@ -64,7 +64,7 @@ class Folder:
 
 # Some tests run commands or read tables from the documentation, so their folders cover it too.
 FOLDERS: Final = (
-    Folder(IMAGE_PART, ("containers/test_image.py",), DEPLOYMENT),
+    Folder(IMAGE_PART, ("containers/test_image_build.py",), DEPLOYMENT),
     Folder(
         "compiled-build", ("packaging/test_compiled_build.py",), (*SIMULATOR, *PRODUCT, "compile_engine.py")
     ),
@@ -79,7 +79,7 @@ FOLDERS: Final = (
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
     Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
-    Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=3, needs=IMAGE_PART),
+    Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=4, needs=IMAGE_PART),
     Folder("client-suites", ("client_suites/*",), BROKER, shards=3),
     Folder("simulations", ("sim/*",), (*SIMULATOR, "brokers/*"), shards=2),
     Folder("console", ("console/*",), EVERYTHING),

@@ -67,7 +67,7 @@ def test_every_test_file_is_in_exactly_one_part() -> None:
         ("brokers/adapters/rabbitmq/cluster.py", {"rabbitmq-1", "seeds-rabbitmq-faults"}, {"seeds-mqtt"}),
         ("brokers/embedded/engine/core/raft/log.py", {"seeds-raft", "cluster-1", "compose"}, set()),
         ("tests/containers/test_kubernetes.py", {"kubernetes"}, {"compose", "cluster-1"}),
-        ("tests/containers/test_image.py", {"image", "containers-1"}, {"seeds-raft"}),
+        ("tests/containers/test_image.py", {"containers-1", "containers-2"}, {"seeds-raft"}),
         ("tests/cluster/test_direct_reply.py", {"compiled-build"}, {"compose"}),
         ("docs/mqtt.md", {"unit"}, {"seeds-mqtt"}),
     ],
