@@ -15,7 +15,7 @@ from django.conf import settings
 from mqconsole.celery import app
 
 WORKER_CONCURRENCY: Final = 2
-"""One process evaluates the alert rules while the other runs a long operation."""
+"""The number of worker processes: one evaluates the alert rules while the other runs a long operation."""
 
 
 def main() -> None:

@@ -39,7 +39,7 @@ HIDDEN_OPTIONS: Final = frozenset(
 )
 """Django's generic options. They still work, but a command's help does not list them."""
 CONSOLE_ARGUMENTS: Final = HELP_OPTIONS | {"rejoin", "rehearse"}
-"""Only these need the console in a ``standby`` command. It takes longer to load than a promotion takes."""
+"""The arguments of ``standby`` that need the console, which takes longer to load than a promotion takes."""
 MODEL_APPS: Final = ("django.contrib.contenttypes", "django.contrib.auth", "brokers")
 
 

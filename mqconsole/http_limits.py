@@ -52,7 +52,7 @@ MAX_READ_AHEAD_BYTES: Final = 256 << 10
 MAX_WEBSOCKET_MESSAGE_BYTES: Final = 4096
 """The max incoming WebSocket message. Pages send only one-byte acknowledgments."""
 MAX_FRAME_CREDIT: Final = 500
-"""A WebSocket client earns one frame for each message that it is sent, and one per second for pongs."""
+"""The max frames that a WebSocket client may save up. It earns one per message to it, and one per second."""
 SEND_TIMEOUT_S: Final = 60
 """The time that a client has to read a full send buffer."""
 REQUEST_TIMEOUT_S: Final = 20

@@ -31,7 +31,7 @@ CHECK_INTERVAL_S: Final = 1.0
 STALL_TIMEOUT_S: Final = 120.0
 """The process exits if one thread keeps the interpreter lock for this long, which stops all the others."""
 PREFETCH_MULTIPLIER: Final = 32
-"""The thread pool's acknowledgements wait for the worker's next timer. Deliveries must continue meanwhile."""
+"""Celery's prefetch multiplier. Deliveries must continue while acks wait for the worker's next timer."""
 
 
 class Services:

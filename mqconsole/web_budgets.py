@@ -28,7 +28,7 @@ from mqconsole.accounts.sessions import SessionStore
 logger = logging.getLogger(__name__)
 
 Owner = int | str
-"""The ID of a user, or a network."""
+"""Identifies whose budget a request uses: the ID of a user, or a client network."""
 
 BUSY_MESSAGE: Final = "Too many of your requests are in progress. Retry when they have finished.\n"
 MAX_UNCOUNTED_BYTES: Final = 64 << 10
@@ -39,7 +39,7 @@ OWNER_TTL_S: Final = 60
 
 
 class Slots:
-    """Separate slots for users and for anonymous clients, which could take every share with a few addresses."""
+    """Separate concurrency limits for users and for anonymous clients, so that these cannot block users."""
 
     def __init__(self, users: int, anonymous: int, max_tasks: int) -> None:
         self._users = FairSemaphore(users, max_tasks)
@@ -63,7 +63,7 @@ _anonymous_bytes: Final = FairBudget(64 << 20)
 _owners: Final[dict[str, tuple[int | None, float]]] = {}
 """The user ID and the expiry time, by the hash of a request's credentials."""
 _unknown_owners: Final[dict[str, tuple[int | None, float]]] = {}
-"""The same for credentials without a user, so that forged ones evict no user."""
+"""Like ``_owners``, for credentials without a user. It is separate so that forged ones evict no user."""
 
 
 def threads_for(path: str) -> Slots:

@@ -82,7 +82,7 @@ def find_local_vhost(uri: str, component: str, link_vhost: str) -> str | None:
     """Return the virtual host of an ``Endpoint.uri``, or None if it may refer to another cluster."""
     try:
         parsed = AmqpUri.parse(uri)
-    except ValueError:  # It is empty for the link's own virtual host, or lists several URIs.
+    except ValueError:  # The URI is empty for the link's own virtual host, or lists several URIs.
         return None if uri else link_vhost
     return (parsed.vhost or default_vhost(component, link_vhost)) if parsed.is_local else None
 

@@ -61,7 +61,7 @@ _SCHEMA_CONTENT_TYPE: Final = re.compile("proto|avro", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(r"[A-Za-z0-9+/#]{16,}")
 _TRUNCATED_KEY: Final = re.compile(rf"[^,{{}} ][^,{{}}]{{{MAX_SHAPE_KEY_CHARS - 1},}}")
 _MATCH_ALL: Final = "exchange=*"
-"""A search that every message matches. Only with a search do adapters read backward and report unread messages."""
+"""A search that matches every message. Adapters read backward and report unread messages only in a search."""
 
 
 @dataclass(frozen=True)

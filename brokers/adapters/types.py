@@ -62,7 +62,7 @@ Capability = Literal[
 Fault = Literal["kill", "pause", "resume"]
 
 MAX_INSPECTED_MESSAGES = 20
-"""Users may fetch and requeue this many messages of a queue without making it a work queue."""
+"""A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
 _PARKING_LOT_NAME = re.compile(
     r"dead.?letter|dlq|dlx|parking.?lot|(?<![a-z])(dead|parked)(?![a-z])", re.IGNORECASE
 )
@@ -116,14 +116,14 @@ class Queue(rows.Queue):
 
     @property
     def is_parking_lot(self) -> bool:
-        """True if only its name shows that it retains failed messages, which applications may republish to it."""
+        """True if the queue's name shows that it stores failed messages, which applications may republish to it."""
         return not self.consumers and _PARKING_LOT_NAME.search(self.name) is not None
 
     @property
     def losses(self) -> dict[DiscardReason, int]:
-        """The part of ``discarded`` that the queue's declaration does not show to be intended, largest first."""
+        """The ``discarded`` counts that the queue's settings do not show to be intentional, largest first."""
         is_intended = {
-            "maxlen": self.max_length in (0, 1),  # It holds only the latest value.
+            "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }
         by_count = sorted(self.discarded.items(), key=lambda item: -item[1])

@@ -28,7 +28,7 @@ MIN_CARD_DIGITS, MAX_CARD_DIGITS = 13, 19
 _MAX_PARTIAL_TOKEN_CHARS: Final = len(r"\ud83d\ude00")
 
 _USER_PROPERTIES: Final = "x-mqtt-user-properties"
-"""Holds names and values in turn, if MQTT's user properties do not fit in a table."""
+"""The header with MQTT's user properties as a flat list of names and values, if a table cannot hold them."""
 _SYNONYMS: Final = (
     ("correlation-id", "x-correlation-id", "correlation-data"),
     ("reply-to", "x-reply-to-topic", "response-topic"),
@@ -48,7 +48,7 @@ _DIGIT_GROUPS: Final = re.compile(
     r"|(\d{4,}+(?:[\s._+-]{1,3}\d++)*)(\.\.\.|…)?"
 )
 _MIN_CARD_PREFIX: Final = 22
-"""Lower numbers are Unix times or dates such as 20261229-030000, and one in ten of them has a valid checksum."""
+"""The lowest prefix of a card number. Lower ones are often Unix times or dates with a valid checksum."""
 # The causes of dead letters have "#" in place of digits.
 _EMAIL: Final = re.compile(r"(?<![\w.%+#-])[\w.%+#-]++(?:'[\w.%+#-]++)?@[\w#-]++(?:\.[\w#-]++|\.\.\.)+")
 _TOKEN: Final = re.compile(

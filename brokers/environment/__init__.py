@@ -35,7 +35,7 @@ OAUTH_ALGORITHMS: Final = (
     *(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)),
     "EdDSA",
 )
-"""Public-key algorithms only. With HMAC, anyone could sign a token by using the public key as the secret."""
+"""The accepted signature algorithms. HMAC is excluded, because anyone could sign with the public key."""
 
 _MECHANISMS: Final = ("PLAIN", "AMQPLAIN", "EXTERNAL")
 _AUTH_BACKEND: Final = types.matching(

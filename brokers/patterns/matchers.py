@@ -51,11 +51,11 @@ class Matcher(NamedTuple):
     advance: Callable[[Positions, Text, Visited], Positions]
     steps_per_call: int = 1
     steps_per_match: int = 0
-    """Work whose result is cached in the ``Text``."""
+    """The work per match, for results that are cached in the ``Text``."""
     steps_per_position: int = 0
-    """Work in loops. It does not depend on the number of calls, because no loop visits a position twice."""
+    """The work per position in loops. It is bounded, because no loop visits a position twice."""
     table: ByteTable | None = None
-    """The byte set, if this matcher is nothing else."""
+    """The translation table of the byte set, or None if this matcher is more than a single byte set."""
 
 
 def byte_table(members: bytes, *, is_negated: bool = False) -> ByteTable:

@@ -18,7 +18,7 @@ from brokers.patterns.matchers import ByteTable, Matcher, Positions, Text
 
 MAX_PATTERN_BYTES: Final = 16_384
 MAX_TOKENS: Final = 4096
-"""Limits the time to compile: a token costs as much as 20 steps of a match. A run of literal text is one token."""
+"""Maximum tokens in a pattern, which limits the time to compile it. A run of literal text is one token."""
 MAX_NESTING: Final = 32
 MAX_REPEAT: Final = 65_535
 MAX_NAME_BYTES: Final = 255

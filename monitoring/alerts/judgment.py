@@ -22,13 +22,13 @@ from monitoring.models import Alert, Rule
 
 DIAGNOSIS_INTERVAL_S: Final = 15.0
 MAX_DIAGNOSES: Final = 20
-"""The max number of new symptoms, and of open alerts, whose queues one evaluation of a cluster diagnoses."""
+"""Maximum new symptoms, and maximum open alerts, that one evaluation of a cluster diagnoses."""
 FALLBACK_RULES: Final = ("queue-growing", "queue-without-consumers", "oldest-message-too-old")
-"""Slower rules, which also fire if the diagnosis is undecided."""
+"""The rules with a longer delay, which fire even if the diagnosis is inconclusive."""
 MAX_SYMPTOM_AGE_S: Final = 600.0
 """Symptoms that are older than this are all diagnosed equally often."""
 _UNREADABLE: Final = Diagnosis("unknown", at=0.0)
-"""Replaces the diagnosis of another release. It leaves the alert firing, and is the first to be renewed."""
+"""The placeholder for a diagnosis stored by another release. The alert keeps firing, and is diagnosed first."""
 
 
 class _Rotation:
@@ -60,7 +60,7 @@ class _Rotation:
 
 
 _rotations: Final[dict[int, _Rotation]] = defaultdict(_Rotation)
-"""By cluster ID."""
+"""The order in which each cluster's queues are diagnosed, by cluster ID."""
 
 
 def judge(
@@ -93,7 +93,7 @@ def judge(
 
 
 def _decide(rule: Rule, diagnosis: Diagnosis | None, is_firing: bool) -> bool | None:
-    """Return whether the symptom that ``rule`` has found counts. A threshold that a user has set always does."""
+    """Return whether the symptom found by ``rule`` raises an alert. A user-defined threshold always does."""
     is_fault = diagnosis.is_fault if diagnosis else None
     if rule.metric == "backlog":
         return None if is_fault is None and is_firing else bool(is_fault)

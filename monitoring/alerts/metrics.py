@@ -30,7 +30,7 @@ MAX_COLLECTED_AGE_S: Final = 5.0
 POLL_TIMEOUT_S: Final = 8.0
 """The shared timeout for polling all clusters. A slower cluster counts as unreachable."""
 SITE_TIMEOUT_S: Final = 1.0
-"""The site status waits for the metadata leader. A longer wait would delay the alert that this node is down."""
+"""The timeout for reading the site status. A longer one would delay the alert that a node is down."""
 SUBJECT_KINDS: Final = ("cluster", "node", "queue")
 
 COLLECTOR_ONLY_METRICS: Final = frozenset(

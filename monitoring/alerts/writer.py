@@ -141,7 +141,7 @@ class AlertWriter:
         if alert is None:
             alert = self._create(rule, finding)
         elif alert.state == Alert.State.PENDING and alert.cause_id in self._cleared_pks:
-            return  # It may be about to end with its cause, whose notifications can no longer report it.
+            return  # The alert may end with its cause, whose notifications can no longer report it.
         if rule.metric == "data_loss" and alert.notified and (finding.value or 0) > (alert.value or 0):
             after = relapse(after, self._now.timestamp())  # Another replica has lost data.
         has_just_fired = after.is_firing and (before is None or not before.is_firing)
@@ -203,7 +203,7 @@ class AlertWriter:
             self._refire(alert)
 
     def _notice_new_cause(self, alert: Alert, cause: str) -> None:
-        """Treat it as a relapse if the consumers of a queue stop after its alert has reported another cause."""
+        """Fire the alert again if the queue's consumers stop after the alert has reported another cause."""
         report = Report.from_json(alert.diagnosis)
         has_changed = report is not None and report.diagnosis.cause != cause
         if (
@@ -298,7 +298,7 @@ class AlertWriter:
                 self._set(alert, cause=cause)
 
     def _refire_untolerated_outages(self) -> None:
-        """Fire a flapping node's alert again if an unreported relapse has just caused a critical alert.
+        """Fire a flapping node's alert again if an unreported new outage has just caused a critical alert.
 
         The effect sends no notification, so it must not wait until the relapse is due.
         """
@@ -416,7 +416,7 @@ def _is_unreported_repeat(alert: Alert) -> bool:
 
 
 def _has_new_owners(alert: Alert, finding: Finding) -> bool:
-    """Return whether to update the owners. After a recovery, the alert retains those that caused it."""
+    """Return whether to update the alert's resource owners. After a recovery, it keeps those that caused it."""
     return bool(finding.is_met and finding.owners) and finding.owners != alert.owners
 
 

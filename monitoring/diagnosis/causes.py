@@ -70,14 +70,14 @@ class History:
     usual_processing_s: float = 0.0
     had_consumers: bool = False
     is_polled: bool = False
-    """Clients take messages without staying subscribed."""
+    """True if clients take messages without staying subscribed."""
     is_batch: bool = False
-    """The messages belong to a job that has just started in an idle queue, or that collects them periodically."""
+    """True if the messages belong to a job that has just started, or that collects them periodically."""
     is_crash_loop: bool = False
     is_rejecting_all: bool = False
     is_dead_letter_target: bool = False
     is_retried: bool = False
-    """Its dead letters go to a delay queue."""
+    """True if the queue's dead letters go to a delay queue."""
     dead_letter_queues: tuple[str, ...] = ()
 
 
@@ -194,7 +194,7 @@ def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], hist
 def _find_obstacle(
     queue: Queue, active: Sequence[Consumer], history: History, *, has_stuck: bool
 ) -> Cause | None:
-    """Return the cause that more capacity would not remove, "none" without a backlog, or else None."""
+    """Return a cause that more consumers would not fix, "none" if there is no backlog, or else None."""
     if history.is_retried and history.is_rejecting_all:
         return "retry_loop"
     if not queue.messages or not queue.expects_consumers:
@@ -299,7 +299,7 @@ def _min_pace_s(consumer: Consumer) -> float:
     if processing := consumer.processing_time:
         # The processing time includes the wait behind the other prefetched messages.
         bounds.append(processing.p50 / (consumer.prefetch or math.inf))
-        # It settled at most ``count`` messages while it held the slowest one.
+        # The consumer settled at most ``count`` messages while it held the slowest one.
         bounds.append(min(processing.p99, PERCENTILE_WINDOW_S) / processing.count)
     elif consumer.full and consumer.acked and consumer.ack_rate is not None:
         # RabbitMQ has only the rate, which it measures over five seconds.

@@ -1,4 +1,4 @@
-"""Finds the patterns in a queue's stored metrics that tell a fault from its healthy look-alike."""
+"""Finds the patterns in a queue's stored metrics that distinguish a fault from similar, healthy behavior."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BASELINE_POINTS: Final = 30
 MAX_BATCH_POINTS: Final = 90
 """A batch job that publishes for longer than this (15 minutes) counts as an overload."""
 MIN_LOOP_POINTS: Final = 3
-"""A single burst of failures appears in the rates of at most two points."""
+"""Minimum samples that indicate a redelivery loop. A single burst of failures appears in at most two."""
 MAX_JOB_PRESENCE: Final = 0.2
 """A consumer that is connected for a larger share of the time is a service, not a periodic job."""
 

@@ -15,7 +15,7 @@ class MetricsModel(models.Model):
     """A table of metrics history."""
 
     is_backed_up: ClassVar[bool] = False
-    """These tables are most of the console's database, and the least important part of it."""
+    """False, because these tables are most of the console's database, and its least important part."""
 
     class Meta:
         abstract = True

@@ -35,7 +35,7 @@ RESOLVED: Final = "resolved"
 TEST: Final = "test"
 MAX_RELATED: Final = 10
 RULES_WITH_RECOVERY: Final = ("messages-discarded", "dead-letters-arriving")
-"""A diagnosis replaces only the first step of these runbooks, because the others recover the messages."""
+"""The rules whose runbooks have recovery steps. A diagnosis replaces only the first step of those."""
 _FIRST_STEP: Final = re.compile(r"\A1\. .*?(?=\n2\. )", re.DOTALL)
 _PLACEHOLDER: Final = re.compile(r"\b(?:CLUSTER|NODE|VHOST|DEAD-LETTER-QUEUE|QUEUE)\b")
 

@@ -53,7 +53,7 @@ for formatter in (condition, format_metric_value, rule_name, scope, format_rule_
 TONES: Final = {Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INFO: "plain"}
 SYMBOLS: Final = {"bad": "■", "warn": "▲", "plain": "●"}
 MAX_OVERVIEW_ALERTS: Final = 3
-"""More would push the nodes and the charts off the first screen of a laptop."""
+"""Maximum alerts on the overview. More would push the nodes and the charts off a laptop's screen."""
 MAX_TIMELINE_ENTRIES: Final = 12
 OVERDUE_CACHE_S: Final = 5
 

@@ -38,9 +38,9 @@ MAX_WAIT_S: Final = 86_400.0
 MIN_BACKLOG_S: Final = 5.0
 """Messages that wait for less than this are not a backlog."""
 MIN_LOOP_SHARE: Final = 0.5
-"""From this share of failed redeliveries, a queue may be in a redelivery loop."""
+"""A queue may be in a redelivery loop if at least this fraction of deliveries are failed redeliveries."""
 MIN_DUPLICATE_TAKEOVERS: Final = 10
-"""A device that reconnects also takes over its own session, but not this often in a row."""
+"""The number of consecutive session takeovers that indicates two MQTT clients with the same ID."""
 _QUEUE_METRICS: Final = {
     **{name: name for name in SUMMED_METRICS if name != "replicas_missing"},
     "depth": "messages",
@@ -129,7 +129,7 @@ def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -
     if queue.replicated:
         health |= _replica_values(queue, node_count, draining)
     if queue.is_internal:
-        return health  # Its traffic must not count toward the cluster's totals.
+        return health  # An internal queue's traffic must not count toward the cluster's totals.
     metrics = health | {
         name: float(value)
         for name, field in _QUEUE_METRICS.items()
@@ -168,7 +168,7 @@ def has_backlog(queue: Queue) -> bool:
 
 
 def _may_have_fault(queue: Queue, metrics: Values) -> bool:
-    """Return False if a diagnosis could not find a lasting fault. This spares almost all queues its cost."""
+    """Return False if a diagnosis could not find a lasting fault, so that most queues need no diagnosis."""
     if queue.holds_unroutable:
         return True
     # Only the history tells a delay queue from a work queue whose counters a leader change has reset.

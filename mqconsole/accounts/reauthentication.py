@@ -24,7 +24,7 @@ PASSWORD_FIELD: Final = "reauthentication_password"  # noqa: S105 - the name of 
 AUTHENTICATED_AT_KEY: Final = "authenticated_at"
 """The session key for the Unix time of the last authentication."""
 MAX_PASSWORD_LENGTH: Final = 4096
-"""Longer passwords are rejected, because they only cost hashing time."""
+"""The max length of a password. Longer ones are rejected, because they only cost hashing time."""
 
 reauthenticated = Signal()
 """Sent when a user has re-authenticated. Argument: ``request``."""

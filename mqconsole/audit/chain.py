@@ -43,7 +43,7 @@ MAX_AUTO_VERIFY_EVENTS: Final = 2000
 A longer one is verified on request.
 """
 VERIFICATION_TTL_S: Final = 60
-"""How long the verification result of a short chain is reused."""
+"""The time for which the verification result of a short chain is reused."""
 _CACHE_KEY: Final = "audit-verdict"
 
 

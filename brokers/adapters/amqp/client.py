@@ -56,9 +56,9 @@ MOVE_BATCH_MESSAGES: Final = 500
 """Messages in flight during a move between queues. This many may be duplicated if the connection fails."""
 MOVE_BATCH_BYTES: Final = 32 << 20
 BATCH_LINGER_S: Final = 0.01
-"""How long to wait for another message to add to the current batch."""
+"""The time to wait for another message to add to the current batch."""
 IDLE_TIMEOUT_S: Final = 0.05
-"""How long to wait for a message before checking whether the queue is empty."""
+"""The time to wait for a message before checking whether the queue is empty."""
 CAPABILITIES: Final = (
     "authentication_failure_close",
     "basic.nack",

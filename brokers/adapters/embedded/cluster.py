@@ -313,7 +313,7 @@ class ClockSkews:
     def __init__(self) -> None:
         self._clocks = PeerClocks()
         self._responder_skew_s = 0.0
-        """How far the responding node's clock is ahead of the console's."""
+        """The seconds by which the responding node's clock is ahead of the console's."""
 
     def update(self, rows: Iterable[Mapping[str, Any]]) -> None:
         """Measure the responding node's clock offset.

@@ -33,7 +33,7 @@ from brokers.text.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20
 LEADER_TIMEOUT_S: Final = 5.0
-"""How long to wait for a queue, which may have just been declared, to elect a leader."""
+"""The time to wait for a queue, which may have just been declared, to elect a leader."""
 LEADER_POLL_INTERVAL_S: Final = 0.05
 MAX_RANGES_PER_READ: Final = 4_096
 IMPORT_BATCH_SIZE: Final = 500

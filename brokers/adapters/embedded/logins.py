@@ -15,7 +15,7 @@ from brokers.embedded.engine.control.client import cached_client
 from brokers.embedded.engine.control.protocol import ACCESS_REFUSED, ControlError
 
 LOOKUP_TIMEOUT_S: Final = 1.0
-"""Short, because a page waits for the answer."""
+"""The timeout for looking up a broker user. It is short, because a page waits for the answer."""
 GUEST_CHECK_INTERVAL_S: Final = 2.0
 GUEST_RETRY_INTERVAL_S: Final = 30.0
 

@@ -42,7 +42,7 @@ class Nodes(ABC):
     """
 
     unsupported_capabilities: ClassVar[Mapping[Capability, str]] = {}
-    """The reasons with which the methods fail that a cluster type does not implement."""
+    """The error text for each capability that this cluster type does not implement."""
     drain_stops_replicas: ClassVar[bool] = False
     """True if draining a node always closes its client connections and stops its quorum queue replicas."""
 

@@ -16,7 +16,7 @@ from brokers.text.translatable import gettext as _
 MAX_READ_MESSAGES: Final = 50_000
 """The maximum number of messages that are read from the head of one queue."""
 EXCLUSIVE_ACCESS_TIMEOUT_S: Final = 3.0
-"""How long to wait for another reader of the queue to finish."""
+"""The time to wait for another reader of the queue to finish."""
 COUNT_ACCESS_TIMEOUT_S: Final = 0.3
 """Timeout for other readers of a queue when only counting redriven messages that were dead-lettered again.
 
@@ -24,7 +24,7 @@ It is short because there may be many queues, and an operation that reports no p
 dead.
 """
 IDLE_TIMEOUT_S: Final = 0.5
-"""How long to wait for a message before checking whether the queue is empty."""
+"""The time to wait for a message before checking whether the queue is empty."""
 INITIAL_PREFETCH: Final = 100
 """The prefetch count of the first consumer. Each additional consumer quadruples it, up to the maximums below."""
 MAX_PREFETCH: Final = 5_000

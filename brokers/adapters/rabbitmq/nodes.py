@@ -37,7 +37,7 @@ from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
 REBALANCE_TIMEOUT_S: Final = 10.0
-"""How long ``rebalance`` waits for RabbitMQ to transfer leaders."""
+"""The time that ``rebalance`` waits for RabbitMQ to transfer leaders."""
 POLL_INTERVAL_S: Final = 1.0
 MAX_REPORTED_MOVES: Final = 1000
 TRANSIENT_RAFT_ERRORS: Final = ("cluster_change_not_permitted", "no_more_servers_to_try", "timeout")
@@ -148,7 +148,7 @@ class RabbitMQNodes(Nodes):
         row = self._find_node(snapshot, node)
         led_queues = [queue for queue in snapshot.queues if queue.leader == node]
         unreplicated = sum(not queue.replicated for queue in led_queues)
-        # Their leaders move only when the node stops.
+        # Stream leaders move only when the node stops.
         streams = sum(queue.type == "stream" for queue in led_queues)
         drained = row.state == "draining" or (row.running and self._is_drained_according_to_cli(node))
         return DrainStatus(

@@ -29,13 +29,13 @@ from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
 STEP_DURATION_S: Final = 2.0
-"""How long each status request advances the replay."""
+"""The time for which each status request advances the replay."""
 MAX_BATCH_MESSAGES: Final = 500
 """The maximum number of unconfirmed messages."""
 MAX_BATCH_BYTES: Final = 4 << 20
 """The total body size of a batch. A larger message is sent alone."""
 RETRY_INTERVAL_S: Final = 0.25
-"""How long to wait before retrying a full queue."""
+"""The time to wait before retrying a full queue."""
 CONSOLE_NODE: Final = "console"
 """Reported instead of a node name, because the replay runs in the console."""
 

@@ -97,7 +97,7 @@ CONNECTION_COUNT_QUERY: Final = {"columns": "name,node,vhost", "disable_stats": 
 """The cheapest query of ``/api/connections`` that suffices for counting them."""
 STATISTICS_INTERVAL_S: Final = 5
 FULL_RATIO: Final = 0.99
-"""A full queue is slightly below its limit just after a delivery."""
+"""A queue counts as full from this fraction of its limit, because a delivery leaves it slightly below."""
 _MQTT_QOS_0: Final = "rabbit_mqtt_qos0_queue"
 """A queue type that passes messages straight to its subscriber. It stores none and reports no statistics."""
 _SERVING_STATES: Final = ("running", "idle", "flow", "syncing", "live")

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 OFFSET_HEADER: Final = "x-stream-offset"
 PREFETCH: Final = 1000
 EMPTY_STREAM_TIMEOUT_S: Final = 0.5
-"""How long to wait for a delivery before a stream with a message count of 0 is considered empty."""
+"""The time to wait for a delivery before a stream with a message count of 0 is considered empty."""
 INITIAL_PROBE_AGES_S: Final = (7 * 86400, 86400, 3600, 60, 0)
 """The ages in seconds that the search for a message's write time tries first. Users mostly view recent messages."""
 MAX_CONCURRENT_PROBES: Final = 16

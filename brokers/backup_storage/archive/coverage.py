@@ -14,7 +14,7 @@ from brokers.text.translatable import gettext_noop
 MAX_STALENESS_S: Final = 10.0
 """A time is covered only if the archived state is at most this much older."""
 MAX_OPEN_GAPS: Final = 50
-"""If more queues than this lag at once, one gap for all queues replaces theirs."""
+"""If more queues than this lag at once, their gaps are replaced by one gap for all queues."""
 MAX_CLOSED_GAPS: Final = 200
 
 Key = tuple[str, ...]
@@ -29,7 +29,7 @@ REASON_LABELS: Final[Mapping[Reason, str]] = {
     "clock": gettext_noop("the archiver's clock was set back"),
     "damage": gettext_noop("archive files are missing or corrupt"),
 }
-"""In ascending order of severity."""
+"""The label of each reason for a gap, in ascending order of severity."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,7 +86,7 @@ class ArchivedLogStart:
     checksum: int
     delayed: bool = False
     uid: str = ""
-    """Empty in the rounds of earlier releases."""
+    """The queue's unique ID. Empty in the rounds of earlier releases."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ The glossary in ``docs/architecture.md`` defines terms such as group, position, 
 from pathlib import Path
 
 RELEASE = "0.1.0"
-"""The only place that defines the version. The package build reads it from here."""
+"""The release's version number, which is defined only here. The package build reads it too."""
 
 
 def _commit(git: Path) -> str:

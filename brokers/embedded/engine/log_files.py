@@ -94,7 +94,7 @@ def _entries(path: Path, before: str) -> Generator[tuple[LogEntry, bool]]:
             entry = replace(entry, text="\n".join(part.text for part in (entry, *reversed(traceback))))
             traceback = []
         yield entry, is_last
-    if traceback:  # Its first line was in a file that rotation has deleted.
+    if traceback:  # The traceback's first line was in a file that rotation has deleted.
         yield replace(traceback[-1], text="\n".join(part.text for part in reversed(traceback))), False
 
 

@@ -1,4 +1,4 @@
-"""The life of a broker node: how it is built, starts, runs its turns and stops.
+"""The lifecycle of a broker node: its construction, startup, main loop and shutdown.
 
 An event (a socket read, a message from a peer, a completed fsync) only changes state and requests a *turn*: one
 loop iteration that advances all components and writes to each socket once. This batches work automatically: the

@@ -32,7 +32,7 @@ BUILT_IN_PLUGINS: Final = (
 )
 """``rabbitmq_sharding`` is absent: its exchange type ``x-modulus-hash`` is built in, but its policies are not."""
 PROTOCOL_PLUGINS: Final = ("rabbitmq_mqtt", "rabbitmq_web_mqtt", "rabbitmq_stomp", "rabbitmq_web_stomp")
-"""These open ports, so they are disabled by default."""
+"""The plugins for MQTT and STOMP. They open ports, so they are disabled by default."""
 
 
 def protocols_of(plugins: Container[str]) -> list[str]:

@@ -28,7 +28,7 @@ from brokers.embedded.http_api.server.settings import Settings
 from brokers.environment import env
 
 NICE_INCREMENT: Final = 5
-"""On a busy machine, consensus and AMQP clients take precedence over listings and scrapes."""
+"""The process's nice value, so that consensus and AMQP clients take precedence over listings and scrapes."""
 
 
 def main() -> int:

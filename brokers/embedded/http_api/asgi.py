@@ -42,11 +42,11 @@ from brokers.environment import DEFAULT_MAX_BODY_BYTES
 from brokers.network.fair_budget import BudgetExceeded
 
 BODY_COPIES: Final = 4
-"""A body is held as bytes, as text, as parsed strings and as a control call."""
+"""The number of copies of a request body in memory: as bytes, text, parsed strings and a control call."""
 JSON_VALUE_BYTES: Final = 100
 """The approximate memory of a parsed value, without its text."""
 FETCH_BYTES: Final = 32 << 20
-"""Reserved for the response before messages are fetched."""
+"""The memory in bytes that is reserved for the response before messages are fetched."""
 MAX_REASON_CHARS: Final = 16 << 10
 CONSOLE_API_PATHS: Final = ("/api/v1/", "/api/docs/")
 """The console's REST API and its documentation. RabbitMQ's API has no such paths."""

@@ -23,7 +23,7 @@ T = TypeVar("T")
 BUFFER_BYTES: Final = 256 << 20
 SCRAPE_BUFFER_BYTES: Final = 64 << 20
 CHUNK_BYTES: Final = 64 << 10
-"""A request may buffer this much without a reservation, because the number of connections is limited."""
+"""The bytes that a request may buffer without a reservation. The connection limit bounds their total."""
 MAX_REQUESTS: Final = 1024
 MAX_SCRAPES: Final = 256
 MIN_GZIP_BYTES: Final = 1024

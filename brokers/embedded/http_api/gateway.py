@@ -12,7 +12,7 @@ from brokers.embedded.http_api.cluster_cache import ClusterCache, LengthHistory
 from brokers.embedded.http_api.node_names import NodeNames
 
 CALL_TIMEOUT_S: Final = 28.0
-"""Longer than a node's own timeouts, including its login check, so that the caller receives the node's error."""
+"""The timeout of a control call. It exceeds a node's own timeouts, so that the caller gets the node's error."""
 
 
 class RequestAbandoned(Exception):

@@ -20,12 +20,12 @@ from brokers.embedded.http_api.errors import ApiError
 from brokers.embedded.http_api.messages import User
 
 MAX_THREADS: Final = 32
-"""For known clients, and as many again for unknown clients."""
+"""Maximum login threads for known clients. Unknown clients have a separate limit of the same size."""
 MAX_THREADS_PER_CLIENT: Final = 4
 MAX_THREADS_PER_SOURCE: Final = 8
-"""For the unknown clients of one address."""
+"""Maximum login threads for the unknown clients of one IP address."""
 MAX_WAITING: Final = 1024
-"""For known clients, and as many again for unknown clients."""
+"""Maximum waiting logins of known clients. Unknown clients have a separate limit of the same size."""
 MAX_WAITING_PER_CLIENT: Final = 256
 
 _Client = tuple[str, str | None]

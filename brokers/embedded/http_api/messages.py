@@ -20,9 +20,9 @@ Model = TypeVar("Model", bound=BaseModel)
 MAX_ITEM_BYTES: Final = 512 << 10
 """The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
 MAX_JSON_VALUES: Final = MAX_ITEM_BYTES // 2
-"""Parsing ``[{},{},...]`` needs 25 times its size, so a size limit alone does not limit the memory enough."""
+"""Maximum JSON values in a body. Parsing ``[{},{},...]`` needs 25 times its size in memory."""
 MAX_ITEM_VALUES: Final = 10_000
-"""The JSON values of one resource or message. A node converts each of them several times in one step."""
+"""Maximum JSON values in one resource or message. A node converts each of them several times in one step."""
 MAX_REPORTED_ERRORS: Final = 100
 _SCAN_BYTES: Final = 64 << 10
 

@@ -44,7 +44,7 @@ REMINDER_INTERVAL_S: Final = 60.0
 """An unchanged reason for waiting is reported again after this time."""
 
 _STATE_FILE: Final = "formation.json"
-"""Holds the promise. Its presence also shows that no node has ever run with the machine's key."""
+"""The file with the formation plan that this machine has agreed to. It also shows that no node has run yet."""
 _NOT_A_MEMBER: Final = "this machine is not a member of a cluster yet"
 
 

@@ -19,7 +19,7 @@ from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor
 PROCESS_NAME: Final = "archiver"
 POLL_INTERVAL_S: Final = 2.0
 GRACE_PERIOD_S: Final = 2.0
-"""A killed archiver loses only the round in progress, so it need not delay the nodes' shutdown."""
+"""The archiver's shutdown timeout. It is short, because a killed archiver loses only the current round."""
 
 
 @asynccontextmanager

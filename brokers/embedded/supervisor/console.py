@@ -21,7 +21,7 @@ STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "collector"))
 """The console's processes in shutdown order. Those that accept new work stop first."""
 MAX_OOM_SCORE_ADJUSTMENT: Final = 1000
 CONTAINER_STOP_TIMEOUT_S: Final = 4.0
-"""Docker kills a container 10 s after SIGTERM. The rest of that time belongs to the node, which stops last."""
+"""The console's shutdown timeout in a container. The rest of Docker's 10 s is for the node, which stops last."""
 
 
 @dataclass(frozen=True, slots=True)

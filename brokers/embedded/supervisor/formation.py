@@ -39,9 +39,9 @@ from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
 from brokers.environment import env
 
 REVIEW_INTERVAL_S: Final = 2.0
-"""Longer than a member keeps hearing a process that has ended, so two reviews cannot both see such a process."""
+"""The interval between membership checks. It exceeds the time for which a dead process appears connected."""
 REVIEWS_PER_POLL: Final = 5
-"""While the local node serves clients, only every fifth review asks the peers."""
+"""While the local node serves clients, only one in this many membership checks asks the peers."""
 
 Serve = Callable[[Supervisor, ClusterConfig], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""

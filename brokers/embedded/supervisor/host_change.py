@@ -1,4 +1,4 @@
-"""Tells a machine that has moved from a copy of its data directory, before its nodes start."""
+"""Distinguishes a machine that has moved from a copy of its data directory, before its nodes start."""
 
 from __future__ import annotations
 

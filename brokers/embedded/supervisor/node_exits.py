@@ -27,7 +27,7 @@ from brokers.embedded.engine.safe_log import shorten
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 OOM_SAMPLE_INTERVAL_S: Final = 5.0
 REPORT_WAIT_S: Final = 1.0
-"""How long the reports to other machines may delay a restart or a shutdown."""
+"""The max time by which the reports to other machines may delay a restart or a shutdown."""
 MAX_DETAIL_CHARS: Final = 500
 
 
@@ -41,8 +41,8 @@ class ExitRecorder:
         self._record: RunRecord | None = None
         self._started_at = 0.0
         self._oom_samples: deque[int] = deque(maxlen=2)
-        """The counter includes other processes, so only a recent increase counts. The latest sample may
-        already include the node, which takes time to exit.
+        """Recent values of the cgroup's OOM kill counter. It includes other processes, so only a recent increase
+        counts. The latest may already include the node.
         """
         self._sampler: asyncio.TimerHandle | None = None
 

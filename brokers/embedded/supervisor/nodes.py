@@ -22,7 +22,7 @@ from brokers.environment import env
 QUORUM_TIMEOUT_S: Final = 60.0
 """Time limit for electing a metadata leader. Reading a long log takes a while."""
 STRAGGLER_TIMEOUT_S: Final = 5.0
-"""After a quorum forms, how long to wait for the other nodes before reporting success."""
+"""The time to wait for the other nodes after a quorum has formed, before reporting success."""
 MAX_STARTUP_CRASHES: Final = 3
 """Startup fails if one node crashes this many times before the cluster is ready."""
 NODE_GRACE_PERIOD_S: Final = 15.0

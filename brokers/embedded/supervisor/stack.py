@@ -32,7 +32,7 @@ TAKEOVER_POLL_INTERVAL_S: Final = 10.0
 """Interval between checks whether another machine has taken over the console."""
 INITIAL_CONSOLE_BACKOFF_S: Final = 5.0
 MAX_CONSOLE_BACKOFF_S: Final = 300.0
-"""Each attempt to start the console takes seconds of CPU time away from the broker."""
+"""The max delay between attempts to start the console. Each takes seconds of CPU time from the broker."""
 
 
 @dataclass(frozen=True, slots=True)

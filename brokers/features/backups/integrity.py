@@ -16,7 +16,7 @@ from brokers.text.translatable import gettext as _
 logger = logging.getLogger(__name__)
 
 MAX_VERIFIED_BYTES: Final = 256 << 20
-"""Retention verifies the checksums of this much of the newest backup, and the sizes of the rest."""
+"""Before old backups are deleted, this much of the newest one is verified by checksum, and the rest by size."""
 
 
 def store_mismatch(store: Store) -> str:

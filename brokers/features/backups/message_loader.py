@@ -20,7 +20,7 @@ from brokers.backup_storage.reader import BackupReader
 MAX_BATCH_BYTES: Final = 1 << 20
 """Max size of one write to a queue. A single block of messages may exceed it."""
 REPEATABLE_BATCH_MESSAGES: Final = 500
-"""Changing this or ``MAX_BATCH_BYTES`` would misalign the runs of ``restore_remaining_messages``."""
+"""Messages per batch of a repeatable restore. Changing this or ``MAX_BATCH_BYTES`` breaks its deduplication."""
 
 
 @dataclass(frozen=True, slots=True)

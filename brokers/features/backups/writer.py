@@ -57,7 +57,7 @@ HEARTBEAT_INTERVAL_S: Final = 2.0
 HOLD_RENEWAL_INTERVAL_S: Final = 30.0
 """Interval at which the nodes are asked again to retain the messages that the backup has yet to read."""
 READ_GRACE_S: Final = 30.0
-"""How long unreadable queues are retried, after all other queues are saved, before the backup ends as partial."""
+"""The time for which unreadable queues are retried at the end, before the backup finishes as partial."""
 RETRY_INTERVAL_S: Final = 1.0
 READ_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, NotFound, RequestRejected)
 

@@ -528,7 +528,7 @@ class RedriveCounts:
         self.was_interrupted: bool = cursor.get("lost", False)
         """True if a worker stopped mid-batch. If the broker node also failed, that batch is not counted."""
         self.in_doubt: int = cursor.get("in_doubt", 0)
-        """Number of the next messages that an interrupted worker may already have republished.
+        """The number of the next messages that an interrupted worker may already have republished.
 
         In an unordered queue, any remaining message may be one of them.
         """
@@ -576,7 +576,7 @@ class RedriveCounts:
 
 
 def _resolve_masked_search(params: AnySelection, dead_letters: DeadLetters) -> AnySelection:
-    """Replace a search by the positions of the masked messages that match, because a run searches the originals."""
+    """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
     selection = message_selection(params.replace(until=params.until or END_POSITION))
     gaps, deadline = Counter[str](), time.monotonic() + MASKED_SEARCH_TIMEOUT_S
     positions: list[int] = []

@@ -64,7 +64,7 @@ from brokers.text.naming import queue_name
 logger = logging.getLogger(__name__)
 
 REFRESH_INTERVAL_S: Final = 2.0
-"""How often a live page requests new counts from a node."""
+"""The interval at which a live page requests new counts from a node."""
 
 
 class DeadLettersPage(PollingPage):
@@ -151,7 +151,7 @@ class DeadLetterQueuePage(PollingPage):
 
 
 MAX_LINKED_QUEUES = 3
-"""A queue's dead letters are rarely routed to more queues than this."""
+"""Maximum dead-letter queues that a queue's page links to. A queue rarely has more."""
 
 
 class DeadLetterLinkView(ClusterView):

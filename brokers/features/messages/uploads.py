@@ -43,7 +43,7 @@ MAX_UPLOAD_LINE_BYTES: Final = 24 << 20
 MAX_UPLOAD_CPU_S: Final = 20.0
 """The max CPU time to validate a file that is sent over HTTP. Many short lines are slow even in a small file."""
 MAX_LINE_BYTES: Final = MAX_MESSAGE_BYTES * 3 // 2
-"""Enough for the largest body in base64, and its properties."""
+"""The max length of a line in an upload. It fits the largest body in base64, with its properties."""
 MAX_METADATA_BYTES: Final = 2 << 20
 """The max size of a line without its payload. Parsed JSON can take 30 times as much memory as its text."""
 BLOCK_BYTES: Final = 256 << 10

@@ -297,7 +297,7 @@ class MoveRun:
             if shovel.name in started:
                 if capacity is not None and (capacity <= 0 or limit != self._limits.get(source.name, limit)):
                     self._interrupted.add(source.name)
-                    # Its message count is out of date. The next poll starts it again if there is room.
+                    # The shovel's message count is out of date. The next poll starts it again if there is room.
                     shovel.close()
                 continue
             if not source.ready or time.monotonic() > deadline:

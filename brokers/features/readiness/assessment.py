@@ -30,7 +30,7 @@ SURVIVED_SCENARIOS: Final = {
 
 Verdict = Literal["protected", "needs-attention", "at-risk", "unknown"]
 Fix = Literal["nodes", "replicas", "queues", "backups", "standby", "drills", "readiness"]
-"""The URL name of the page on which a finding is fixed, or ``readiness`` if it is fixed in the environment."""
+"""The URL name of the page that fixes a finding, or ``readiness`` if the fix is outside the console."""
 Impact = Literal["message-loss", "downtime", "console-data", "advisory"]
 """The effect of a finding, from the most to the least severe."""
 
@@ -72,7 +72,7 @@ class _Outcome(NamedTuple):
     keeps_serving: bool
     method: Method
     loss_s: float
-    """Infinite if nothing limits the loss."""
+    """The seconds of messages that could be lost. Infinite if nothing limits the loss."""
     unprotected_queues: int
 
 

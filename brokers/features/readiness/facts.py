@@ -35,7 +35,7 @@ class Copy:
     place: Place
     age_s: float
     queues: frozenset[QueueKey] | None = None
-    """None for all replicated queues."""
+    """The queues that this copy covers, or None for all replicated queues."""
     problem: str = ""
     """The reason why the copy may be unusable."""
 

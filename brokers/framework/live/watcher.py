@@ -22,7 +22,7 @@ Listener = Callable[[Delta], None]
 """Called in the watcher thread after each change. It must not block."""
 
 INITIAL_STATE_TIMEOUT_S: Final = 3.0
-"""How long pages wait for the first state after a watcher starts."""
+"""The time that pages wait for the first state after a watcher starts."""
 
 
 class ClusterWatcher(Follower[ClusterUpdate]):

@@ -211,7 +211,7 @@ class OperationType(ABC, Generic[P]):
     secret_result: ClassVar[str] = ""
     """The key of a value in the result that only the requester receives, once. It is never stored."""
     confinement_note: ClassVar[str] = ""
-    """A sentence for the plan of a user who may not operate the entire cluster. See ``confinement``."""
+    """A sentence for the plan of a user whose role is limited to some queues. See ``confinement``."""
     can_be_partial: ClassVar[bool] = False
     """True if discrepancies from ``verify_result`` mean "partially completed" instead of "failed"."""
     verify_timeout_s: ClassVar[float] = 0.0

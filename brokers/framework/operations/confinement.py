@@ -1,4 +1,4 @@
-"""Applies the routing rule to every message that an operation writes (decision 0083).
+"""Restricts the messages that an operation writes to the queues in the user's role (decision 0083).
 
 An operation is *confined* if its user may not operate the entire cluster. It runs with an adapter that writes only
 to the queues that the operation declared, and that lets no message name another destination.

@@ -224,7 +224,7 @@ def compare_destination_depth(
     queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
     name, depth = queue_name(*queue.key), _depth(queue)
     conserved = CountComparison(name, sent, sent)
-    if queue.mqtt_role:  # Its depth does not show arrivals. The broker reports messages without a recipient.
+    if queue.mqtt_role:  # The depth hides arrivals. The broker reports messages without a recipient.
         return conserved
     # A queue drops its oldest messages first, so those that it already held are part of the count.
     shortfall = CountComparison(name, baseline["depth"] + sent, depth)

@@ -14,7 +14,7 @@ class Filter(TypedDict):
 
     text: str
     content: NotRequired[str]
-    """The part that quotes messages, such as an exception or a search. Only readers of the queue may see it."""
+    """The part of the filter that quotes message content. Only users who may read the queue see it."""
 
 
 def filter_lines(plan: Mapping[str, Any], *, with_content: bool = False) -> list[str]:

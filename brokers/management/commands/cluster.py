@@ -146,7 +146,7 @@ class Command(StandaloneCommand):
             raise CommandError(str(error)) from error
 
     def _invite(self, home: Path) -> None:
-        from brokers.text.installation import format_join_command  # It reads Django's settings.
+        from brokers.text.installation import format_join_command  # Needs Django's settings.
 
         config = ClusterConfig.load(home)
         control = ControlClient.from_config(config)

@@ -56,7 +56,7 @@ STORED_OPERATIONS: Final = {
     "rejoin": "make this former primary the standby, and save its stranded messages",
     "rehearse": "promote and verify a temporary copy of this standby",
 }
-"""``mqconsole.cli`` loads the console, and with it ``OPERATION_TYPES``, only for these subcommands."""
+"""The subcommands that need the console's database. ``mqconsole.cli`` loads the console only for these."""
 
 
 class Command(BaseCommand):

@@ -19,7 +19,7 @@ from monitoring.timeseries.metric import PERCENTILE_METRICS
 NEVER: Final = math.inf
 """The forecast time for a metric whose current trend never reaches the limit."""
 MIN_RECOVERIES: Final = 2
-"""A single recovery of free disk space can be the end of an earlier incident, so it is not yet a pattern."""
+"""The number of times that free disk space must have recovered before that counts as a recurring pattern."""
 MIN_TREND_POINTS: Final = 3
 """The minimum number of samples needed to fit a trend line."""
 MIN_WINDOW_COVERAGE: Final = 0.5
@@ -83,7 +83,7 @@ def is_known(kind: str, values: Mapping[str, float], metric: str) -> bool:
     if kind == "node":
         is_available = values.get("up", 1.0) > 0 or metric in ("up", "data_loss")
     elif kind == "cluster":
-        if metric.startswith("standby_"):  # They do not apply to a cluster that reports no other site.
+        if metric.startswith("standby_"):  # These metrics apply only if there is another site.
             return "site_epoch" in values or metric in values
         is_available = (
             values.get("reachable", 1.0) > 0 or metric in _KNOWN_WHEN_UNREACHABLE

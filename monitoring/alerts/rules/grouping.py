@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 CAUSE_GRACE_S: Final = 45.0
-"""After the condition of a cause has ended, its effects have this long to end before they notify.
+"""The time for which the alerts that a resolved cause has triggered may continue without notifying.
 
 Also the maximum time between the starts of two alerts that begin together.
 """
@@ -20,7 +20,7 @@ Also the maximum time between the starts of two alerts that begin together.
 
 @dataclass(frozen=True, slots=True)
 class _Effects:
-    """The symptoms that a cause explains: of any subject, of its own, and of any if they begin with it."""
+    """The symptoms that a cause explains: on any subject, on its own, and on any if they start at the same time."""
 
     anywhere: Collection[str] = ()
     same_subject: Collection[str] = ()

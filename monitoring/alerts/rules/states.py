@@ -31,7 +31,7 @@ FLAP_RECOVERY_S: Final = 600.0
 """Time for which the condition of a flapping alert must stay clear before the alert resolves."""
 RELAPSE_INTERVAL_S: Final = 300.0
 FIRST_RELAPSE_S: Final = 15.0
-"""The first relapse that lasts this long does not wait for ``RELAPSE_INTERVAL_S``."""
+"""The first recurrence of an alert that lasts this long notifies without waiting for ``RELAPSE_INTERVAL_S``."""
 BRIEF_OUTAGE_S: Final = 30.0
 
 

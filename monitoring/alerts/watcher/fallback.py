@@ -29,7 +29,7 @@ fault that occurs together with Celery's failure is still reported within two pe
 RUNNING_NODES_METRIC: Final = "nodes_running"
 HEARTBEAT_INTERVAL: Final = timedelta(seconds=2)
 PERIOD_CACHE_TTL: Final = timedelta(seconds=5)
-"""How long the check period is cached before it is read from the database again."""
+"""The time for which the check period is cached before it is read from the database again."""
 
 
 class Watcher:

@@ -42,7 +42,7 @@ DEFAULT_METRICS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """The metrics shown if the query names none."""
 MAX_SERIES: Final = 20
-"""More series than this cannot be distinguished in a chart."""
+"""Maximum series in one chart. More cannot be distinguished."""
 MAX_NAME_LENGTH: Final = 600
 MIN_RANGE_S: Final = 10.0
 

@@ -51,7 +51,7 @@ BATCH_BYTES: Final = 4 << 20
 PAGE_BYTES: Final = 16 << 20
 """The approximate total body size of one page."""
 MAX_STALE_SUMMARY_S: Final = 60.0
-"""How long a cached summary is shown while the queue cannot be read."""
+"""The time for which a cached summary is shown while the queue cannot be read."""
 MAX_SKIP_TIME_S: Final = 5.0
 """Maximum time for which one redrive batch skips unsendable messages before it returns to report progress."""
 _RETURN_COUNT_OFFSET: Final = 1 << 53
@@ -329,7 +329,7 @@ class RabbitMQDeadLetters(DeadLetters):
         self._summaries.entries.pop(queue, None)
         scan = self._resume_scan(run, queue, selector, first)
         if scan is not None and not scan.reader.is_valid:
-            # Its messages may have been redelivered to other consumers, and would be sent twice.
+            # The scan's messages may have been redelivered to other consumers, and would be sent twice.
             scan = None
         try:
             if scan is None:

@@ -18,10 +18,10 @@ class ArchiveConfig:
     """The settings of a site's archive. They contain no key, and are not replicated to a standby."""
 
     revision: int
-    """Incremented by each change."""
+    """The version of these settings, which each change increments."""
     name: str
     store: str
-    """Empty for the ``MQ_BACKUPS`` of each machine."""
+    """The location of the archive's store, or empty for the ``MQ_BACKUPS`` of each machine."""
     enabled: bool
     encrypted: bool
     base_hours: int

@@ -28,7 +28,7 @@ GLOBAL_PARAMETERS: Final = "global_parameters"
 OPERATOR_POLICY: Final = "operator_policy"
 VHOST_LIMITS: Final = "vhost-limits"
 RABBITMQ_VHOST_LIMITS: Final = ("max-connections", "max-queues")
-"""The limits that a new set of limits removes by omission. Tools for RabbitMQ always omit ``max-bytes``."""
+"""The vhost limits that are removed if an update omits them. RabbitMQ's tools always omit ``max-bytes``."""
 """The ``component`` values of the runtime parameters that define no link."""
 UNDEFINED: Final = "undefined"
 """The queue type that some RabbitMQ releases export for a queue or a virtual host that has none."""
@@ -300,7 +300,7 @@ def _is_same(name: str, saved: Any, present: Any) -> bool:
         # Brokers add these keys with their defaults.
         implied = {"arguments": (QUEUE_TYPE,), "value": ("apply-to", "priority")}.get(name, ())
         keys = (saved.keys() | present.keys()) - (set(implied) - (saved.keys() & present.keys()))
-        if "stream" in (saved.get(QUEUE_TYPE), present.get(QUEUE_TYPE)):  # It is never a default.
+        if "stream" in (saved.get(QUEUE_TYPE), present.get(QUEUE_TYPE)):  # Never a default type.
             keys.add(QUEUE_TYPE)
         return all(key in saved and key in present and saved[key] == present[key] for key in keys)
     return bool(saved == present) or (name == "default_queue_type" and UNDEFINED in (saved, present))

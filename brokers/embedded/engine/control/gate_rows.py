@@ -44,7 +44,7 @@ class DeliveryGate:
     failed_probes: int = 0
     """The number of probes that have failed since the breaker opened."""
     breaker_trips: int = 0
-    """How often the breaker has opened since the queue was declared."""
+    """The number of times that the breaker has opened since the queue was declared."""
 
     @property
     def is_breaker_open(self) -> bool:

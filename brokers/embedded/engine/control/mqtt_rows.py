@@ -20,7 +20,7 @@ class MqttSession:
     vhost: str
     client_id: str
     id: str
-    """Differs between the successive sessions of a client."""
+    """The session's ID, which differs between the successive sessions of a client."""
     state: Literal["connected", "disconnected"]
     user: str = ""
     """Empty if the session was adopted from bindings that name no user, until the client connects."""
@@ -34,7 +34,7 @@ class MqttSession:
     has_will: bool = False
     queue: str = ""
     queued: int | None = 0
-    """Like ``unacked``, it omits shared subscriptions, and is None if the queue's leader has not reported it."""
+    """The number of ready messages, without shared subscriptions. None if the leader has not reported it."""
     unacked: int | None = 0
 
     @property
@@ -48,5 +48,5 @@ class MqttSession:
 class MqttSessionDetails:
     session: MqttSession
     subscriptions: tuple[MqttSubscription, ...] = ()
-    """At most 1,000."""
+    """The session's subscriptions, at most 1,000."""
     will_topic: str = ""

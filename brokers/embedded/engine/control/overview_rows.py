@@ -16,7 +16,7 @@ class Listener:
     tls: bool = False
     certificate_file: str | None = None
     certificate_expires_at: float | None = None
-    """Unix seconds."""
+    """The expiry time of the TLS certificate in Unix seconds."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ class ResourceOwner:
     """The name of the connection, link or queue. Empty for the kinds that exist once per virtual host."""
     bytes: int
     connection_id: str = ""
-    """Of a connection, or of the owner of an exclusive queue."""
+    """The ID of the connection, or of the connection that owns the exclusive queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,12 +175,12 @@ class Node:
     state: NodeState
     pid: int | None = None
     uptime: float | None = None
-    """Seconds."""
+    """The seconds since the node started."""
     leaders: int | None = None
     replicas: int | None = None
     connections: int | None = None
     memory: int | None = None
-    """In bytes, like the disk fields."""
+    """The memory in use. It is in bytes, like the disk fields."""
     disk_used: int | None = None
     disk_free: int | None = None
     fsync_ms: float | None = None
@@ -410,7 +410,7 @@ class Queue:
     ack_rate: float | None = 0.0
     confirm_rate: float | None = 0.0
     oldest_age: float | None = None
-    """Seconds."""
+    """The age of the oldest message in seconds."""
     last_failover: LeaderChange | None = None
     redeliver_rate: float | None = 0.0
     expire_rate: float | None = 0.0
@@ -443,7 +443,7 @@ class Queue:
     """Max length in messages, set by argument or policy. ``max_bytes`` limits their total body size."""
     max_bytes: int | None = None
     message_ttl: int | None = None
-    """Milliseconds, set by argument or policy."""
+    """The message TTL in milliseconds, set by argument or policy."""
     fault: str | None = None
     """The error that fenced (disabled) a replica of this queue, or None."""
     blocked_targets: tuple[str, ...] = ()
@@ -527,17 +527,17 @@ class Connection:
     heartbeat: int | None = 0
     """The heartbeat timeout in seconds, or 0 if disabled."""
     connected_at: float | None = 0.0
-    """Seconds since the epoch."""
+    """The time at which the client connected, in Unix seconds."""
     channels: int | None = 0
     consumers: int | None = 0
     unacked: int | None = 0
     received_bytes: int | None = 0
     sent_bytes: int | None = 0
     receive_rate: float | None = 0.0
-    """Bytes per second."""
+    """The bytes received from the client per second."""
     send_rate: float | None = 0.0
     publish_rate: float | None = 0.0
-    """Messages per second, as are the next two."""
+    """The messages published per second. The next two rates have the same unit."""
     deliver_rate: float | None = 0.0
     ack_rate: float | None = 0.0
     protocol: str = AMQP_0_9_1
@@ -709,7 +709,7 @@ class DrainStatus:
     leaders: int
     """The number of queues that it still leads."""
     stuck: int
-    """How many of those queues have no other reachable replica to transfer leadership to."""
+    """The number of led queues that have no other reachable replica to transfer leadership to."""
     home: int
     """The number of transient queues that exist only in the node's memory, and are lost when it stops."""
     connections: int

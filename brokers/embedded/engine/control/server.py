@@ -38,7 +38,7 @@ from brokers.embedded.engine.safe_log import unauthenticated_log
 MAX_CONNECTIONS: Final = 256
 """Maximum number of authenticated connections. ``ConnectionLimiter`` limits the unauthenticated ones."""
 MAX_CONCURRENT_CALLS: Final = 64
-"""Per connection. Further requests are not read until a call completes."""
+"""Maximum concurrent calls per connection. Further requests are not read until a call completes."""
 KEEPALIVE_INTERVAL_S: Final = 2.0
 SEND_TIMEOUT_S: Final = 60.0
 """A client that reads nothing for this long is disconnected."""
@@ -48,7 +48,7 @@ MAX_THROTTLE_WAIT_S: Final = 0.5
 """A throttled handshake is rejected after this time, so that its client learns the reason before it times out."""
 
 _CLOSE_TIMEOUT_S: Final = 1.0
-"""How long a client that does not read can delay the close of its connection."""
+"""The max time by which a client that does not read can delay the close of its connection."""
 
 _log = logging.getLogger(__name__)
 

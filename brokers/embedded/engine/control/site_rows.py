@@ -49,7 +49,7 @@ class ReplicationProgress:
     failed_definitions: tuple[str, ...] = ()
     """The first 20 definitions that the standby cannot replicate, each with the reason."""
     behind_lag_s: float = 0.0
-    """If positive, the recovery point leaves out the queues in ``behind``. Theirs is up to this much older."""
+    """The extra lag in seconds of the queues in ``behind``. If positive, the recovery point excludes them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class SiteStatus:
     """The number of queues in ``ROLLBACK_VHOST``, whose newest messages the primary lost in a rollback."""
     progress: ReplicationProgress
     enforced_lag_s: float | None = None
-    """That limit. It is stricter than ``max_lag_s`` until the standby has acknowledged a change."""
+    """The lag limit in force. It is stricter than ``max_lag_s`` until the standby has acknowledged a change."""
     is_in_doubt: bool = False
     """True on a primary that has not reached its standby since a restart. It serves only the queues in use."""
 

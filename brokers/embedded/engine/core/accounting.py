@@ -13,25 +13,25 @@ from sys import getsizeof
 from typing import Final, Literal
 
 OwnerKind = Literal["connection", "link", "queue", "publishes", "topology", "connections"]
-"""``publishes``, ``topology`` and ``connections`` (the fixed cost of all of them) exist once per virtual host."""
+"""The types of resource owner. ``publishes``, ``topology`` and ``connections`` exist once per virtual host."""
 
 BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
 """The owners whose memory the node can free by closing them. They count as one kind."""
 VHOST_FACTOR: Final = 16
-"""A virtual host may use this multiple of the free capacity, which is 94% of it if the others are idle."""
+"""A virtual host may use this multiple of the free capacity: 94% of the total if the others are idle."""
 SMALL_VHOST_DIVISOR: Final = 6
-"""A virtual host smaller than the largest one divided by this keeps its room if the largest exceeds its share."""
+"""A virtual host this many times smaller than the largest is not limited by the largest one's excess."""
 OWNER_FACTOR: Final = 8
-"""An owner is over its share above this multiple of its virtual host's room."""
+"""An owner is over its share if it is this many times as large as its virtual host's remaining room."""
 EVICTION_FACTOR: Final = 32
-"""A connection or link is closed above this multiple of its virtual host's room."""
+"""A connection or link is closed if it is this many times as large as its virtual host's remaining room."""
 DELIVERY_COPIES: Final = 3
-"""A large delivery waits until its virtual host has room for this many."""
+"""A large delivery waits until its virtual host has memory for this many copies of it."""
 MIN_WAITING_BYTES: Final = 2 << 20
-"""It does not wait if the clients have less than this to read."""
+"""A large delivery does not wait if the virtual host's clients have less unread output than this."""
 UNLIMITED: Final = 1 << 60
 RESERVATION_CHECKS: Final = 10
-"""About five seconds."""
+"""The number of periodic checks after which a memory reservation expires (about five seconds)."""
 BEFORE_LOGIN: Final = ""
 """Stands for the virtual host of the clients that have not opened one."""
 
@@ -48,7 +48,7 @@ class ResourceAccount:
         self.used = 0
         self.largest: VhostUsage | None = None
         self.excess = 0
-        """The size of ``largest`` beyond its share. It does not reduce the room of much smaller virtual hosts."""
+        """The amount by which the largest virtual host exceeds its share. Much smaller ones ignore it."""
         self.eviction_count = 0
         self.vhosts: dict[str, VhostUsage] = {}
 
@@ -66,7 +66,7 @@ class ResourceAccount:
             self.excess = max(0, -largest.room)
 
     def create_owner(self, vhost: str, kind: OwnerKind, name: str = "") -> Owner:
-        """Return an owner of size 0. Its only cleanup is ``resize(0)``."""
+        """Return a new ``Owner`` of size 0. Call ``resize(0)`` to release it."""
         return Owner(self.get_usage(vhost), kind, name)
 
     def get_shared_owner(self, vhost: str, kind: OwnerKind) -> Owner:
@@ -175,7 +175,7 @@ class OwnerGroup:
 
 
 class Owner:
-    """A connection, link or queue, or a kind of use that a virtual host has once.
+    """A user of a resource: a connection, link or queue, or a virtual host's publishes, topology or sockets.
 
     The holder of the resource reports its current total with ``resize``, so a missed call cannot leak.
     """
@@ -191,7 +191,7 @@ class Owner:
         self.reserved_size = 0
         self.output_size = 0
         self.evict: Callable[[], bool] = _cannot_evict
-        """Closes a connection or link, and resizes its owner. Returns False if it has shrunk without that."""
+        """Closes the connection or link, and updates its size. Returns False if it has shrunk without closing."""
 
     def resize(self, size: int) -> None:
         delta = size - self.size

@@ -115,7 +115,7 @@ class ClientConnection(Hashable, Protocol):
     """True for a connection without a socket that serves a request of the management API."""
     counts: Counts
     owner: Owner
-    """Is charged with the connection's memory."""
+    """The account that is charged with the connection's memory."""
     routes: RouteCache
     """The targets that the client has published to. The broker fills and clears this cache."""
     checked_header: bytes
@@ -208,7 +208,7 @@ class ClientConsumer(Protocol):
     unsettled: int
     """The current number of unacked messages."""
     unsent_count: int
-    """The number of those that another protocol's flow control holds back."""
+    """The number of unacked messages that MQTT's or STOMP's flow control holds back."""
     queue: Queue
     handle: object
     """The consumer's number on this node. The broker sets it together with ``queue``."""

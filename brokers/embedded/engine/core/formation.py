@@ -66,10 +66,10 @@ class Member:
     host: str
     cluster_id: str
     is_serving: bool
-    """True if it is in contact with a majority."""
+    """True if the machine is in contact with a majority."""
     nodes: tuple[KnownNode, ...]
     next_id: int = 0
-    """Every lower ID that is not in ``nodes`` was removed by a committed command."""
+    """The next node ID. Every lower ID that is not in ``nodes`` was removed by a committed command."""
     removals: tuple[tuple[str, float], ...] = ()
     """The hosts that were removed from the cluster, each with the seconds since then."""
 
@@ -202,7 +202,7 @@ def _is_scale_up_pod(host: str, size: int) -> bool:
 def _reason_not_to_found(
     me: EmptyMachine, size: int, answers: Answers, empty: Mapping[str, EmptyMachine]
 ) -> str:
-    """Return the reason why these answers do not permit a new cluster, or an empty string."""
+    """Return why these answers do not permit creating a new cluster, or an empty string."""
     silent = [
         f"{address} ({answer.reason})"
         for address, answer in answers.items()

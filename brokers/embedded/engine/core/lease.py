@@ -131,7 +131,7 @@ class TopologyLease:
 
         self._checkpoint: tuple[float, LogStatus] | None = None
         self._decided_at = -inf
-        """The latest time at which the metadata log had no entry that is still unapplied now."""
+        """The latest time at which the metadata log held only entries that are applied by now."""
 
         self._expires_at = -inf
         self._grants: dict[int, float] = {}

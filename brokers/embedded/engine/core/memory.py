@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.accounting import ResourceAccount
 
 FULL_SIZE_LIMIT_BYTES: Final = 512 << 20
 MIN_LIMIT_BYTES: Final = 32 << 20
-"""An idle node needs more than this. Sizes are not reduced further, so that no buffer has the size 0."""
+"""Buffers are scaled for at least this memory limit, so that none has size 0. An idle node needs more."""
 SHRINK_ABOVE_FRACTION: Final = 0.8
 GROW_BELOW_FRACTION: Final = 0.7
 MIN_CACHE_SCALE: Final = 1 / 16

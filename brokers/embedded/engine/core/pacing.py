@@ -21,7 +21,7 @@ Item = TypeVar("Item")
 
 
 class FairQueue(Generic[Item]):
-    """Waiting work. Virtual hosts take turns with equal time, and the lanes of each with one item at a time.
+    """A queue of waiting work. Virtual hosts get equal time, and the lanes of each take turns item by item.
 
     Items with the same virtual host and lane keep their order.
     """

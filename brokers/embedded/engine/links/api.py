@@ -19,7 +19,7 @@ RECONCILE_INTERVAL_S: Final = 0.1
 
 
 class LinksApi(ManagementApi):
-    """The constructor installs shovels and federation in the node."""
+    """The control API for shovels and federation. The constructor registers it with the node."""
 
     def __init__(
         self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener

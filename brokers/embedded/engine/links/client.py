@@ -29,7 +29,7 @@ CLIENT_BYTES: Final = 20_000
 """The memory of an idle connection."""
 MEMORY_POLL_INTERVAL_S: Final = 0.05
 MAX_UNSENT_BUFFERS: Final = 200_000
-"""More can only accumulate if the peer provokes replies without reading them."""
+"""Maximum unsent buffers. More accumulate only if the remote broker causes replies and does not read them."""
 _RPC_CHANNEL: Final = 2
 
 _Method = TypeVar("_Method", bound=m.Method)
@@ -42,7 +42,7 @@ class LinkError(Exception):
 
 
 class PermanentLinkError(LinkError):
-    """Reconnecting would fail at the same message again, and so use up the source's delivery limit."""
+    """A link error that a reconnect would repeat at the same message, using up the source's delivery limit."""
 
 
 def describe_error(error: Exception) -> str:

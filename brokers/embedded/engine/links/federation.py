@@ -50,11 +50,11 @@ from brokers.embedded.engine.node.pacing import Pacer
 from brokers.patterns.regex import compile_stored
 
 MAX_LINKS_PER_VHOST: Final = 20_000
-"""Bounds the product of the numbers of upstreams and federated resources."""
+"""Maximum federation links per virtual host. Each federated resource needs one for each upstream."""
 DEMAND_POLL_DELAYS_S: Final = (0, 0.002, 0.005, 0.01, 0.02, 0.04)
-"""A queue proxy checks this often for a short time after it has stopped pulling, and later with its status."""
+"""The delays between a queue link's first checks for consumer demand after it has stopped pulling."""
 EXCLUSIVE_UPSTREAM_EXPIRY_MS: Final = 3_600_000
-"""Without it, every exclusive queue that a policy matches would leave a queue on the upstream."""
+"""The expiry of the upstream queue for an exclusive queue, which would otherwise stay there permanently."""
 _LOCAL_URIS: Final = (AmqpUri.parse("amqp://"),)
 
 _log = logging.getLogger(__name__)
@@ -194,7 +194,7 @@ class FederatedExchangeLink(_FederationLink):
                 check_at = time.monotonic() + max(1, self.spec.reconnect_delay_s)
 
     async def _merge_bindings(self, bindings: tuple[Binding, ...]) -> Bindings:
-        """Merge the bindings that differ only in their destination, and omit those that end here."""
+        """Merge the bindings that differ only in their destination, and omit those that must not propagate."""
         merged, pacer = {}, Pacer()
         for binding in bindings:
             if self._hop.propagate_binding(binding.arguments, "") is not None:
@@ -243,7 +243,7 @@ class FederatedExchangeLink(_FederationLink):
 
 
 class FederatedQueueProxy(_FederationLink):
-    """Takes messages while the queue's own consumers wait for them. It runs on the node of the queue's leader."""
+    """A queue federation link, which pulls messages while local consumers wait. It runs on the queue's leader."""
 
     async def prepare_source(self, source: Client) -> str:
         queue = self.host.metadata.state.queue(self.vhost, self.row.destination.queue or "")

@@ -196,7 +196,7 @@ class LinkHost(Component):
 
 
 def _build_login(uri: AmqpUri, properties: Table) -> m.ConnectionStartOk:
-    if "\0" in uri.user + uri.password:  # It would shift the fields of PLAIN, and so select another user.
+    if "\0" in uri.user + uri.password:  # NUL would shift the fields of PLAIN and select another user.
         raise LinkError("the user name and the password must not contain a NUL character")
     mechanism = uri.options.get("auth_mechanism", "plain").upper()
     responses = {

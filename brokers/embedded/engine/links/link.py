@@ -39,7 +39,7 @@ STOP_TIMEOUT_S: Final = 2.0
 CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
 FIRST_DELIVERY_S: Final = 2.0
-"""A source that fails this soon after the subscription may have failed on its first message."""
+"""If the source fails this soon after the subscription, its first message may be the cause."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -92,7 +92,7 @@ class Link(ABC):
         self._memory.evict = self._evict
         self._subscribed_at = -inf
         self.safe_prefetch = MAX_PREFETCH
-        """Lower after repeated failures or restarts, which cost each prefetched message a delivery attempt."""
+        """The prefetch to use. It is lowered after repeated failures, which use up delivery attempts."""
 
     # -- hooks ----------------------------------------------------------------------------------------
 
@@ -164,7 +164,7 @@ class Link(ABC):
             source.spawn(restore_prefetch)
 
     def can_raise_prefetch(self, prefetch: int) -> bool:
-        """Return whether the prefetch is lowered, although the connection has carried a whole one."""
+        """Return whether a lowered prefetch can be restored, because ``prefetch`` messages were delivered."""
         prefetch = min(prefetch or MAX_PREFETCH, MAX_PREFETCH)
         return self._max_unacked < prefetch <= self._delivered and not self.is_stopping
 
@@ -275,7 +275,7 @@ class Link(ABC):
     async def _serve_end(
         self, end: str, uris: Sequence[AmqpUri], serve: Callable[[AmqpUri], Awaitable[None]]
     ) -> None:
-        """Serve one end through each of its URIs in turn, with the reconnect delay after each round."""
+        """Keep the source or destination connected. Try each URI in turn, and wait after all have failed."""
         current_lane.set(Lane(self.host.scheduler, Link, self.vhost))
         for attempt, uri in enumerate(cycle(uris), 1):
             try:

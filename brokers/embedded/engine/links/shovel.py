@@ -220,7 +220,7 @@ class Shovel(Link):
             if self._expected_offset and not message.problem:
                 self._report_rewind(_read_offset(message.header))
         if self._counted and message.is_redelivered and (checksum := crc32(message.body)) in self._counted:
-            # It is forwarded again, because a checksum does not prove that it is the same message.
+            # The message is forwarded again, because a checksum does not prove that it is the same message.
             self._counted.remove(checksum)
             self._repeated_tags.add(message.tag)
         elif self._quota:
@@ -322,7 +322,7 @@ async def _is_rabbitmq_delayed_exchange(client: Client, name: str) -> bool:
 
 
 async def _is_remote_stream(client: Client, queue: str) -> bool:
-    """Ask for a consumer that every queue refuses, but a stream for another reason. AMQP cannot read the type."""
+    """Return whether the source is a stream, from its error for an invalid consumer. AMQP cannot read the type."""
     product, version = (client.server_properties.get(key) for key in ("product", "version"))
     if client.is_mqconsole or (product == "RabbitMQ" and not re.match(r"3\.\d\.", str(version))):
         arguments: dict[str, Any] = {OFFSET_ARGUMENT: "" if client.is_mqconsole else "next"}

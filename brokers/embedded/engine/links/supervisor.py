@@ -29,13 +29,13 @@ from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.pacing import Pacer
 
 CLAIM_DELAY_S: Final = 1.0
-"""A node waits this long for each node that ranks before it to claim a link."""
+"""Before claiming a link, a node waits this long for each node that has a higher rank for that link."""
 MAX_INACTIVE_S: Final = 2.0
 """A node without a lease disconnects its links after this time, so that their sources requeue the deliveries."""
 MAX_CHANGES_PER_PASS: Final = 64
-"""Changes from earlier passes do not count, because a stop can wait long for a remote broker."""
+"""Maximum claims, stops and releases that one pass starts. Earlier ones that still run do not count."""
 MAX_IDLE_PROXIES: Final = 200
-"""In a cluster with more links, that of a federated queue runs only while the queue has consumers."""
+"""With more links in the cluster than this, a federated queue's link runs only while it has consumers."""
 
 LinkKey = tuple[str, str]
 """A virtual host and a ``LinkSpec.key``."""

@@ -49,7 +49,7 @@ from brokers.embedded.engine.node.scheduler import Phase
 
 
 class ManagementAssembly:
-    """``lookup_secret`` authenticates further clients of the control server. ``shutdown`` stops the node."""
+    """Builds the management layer. ``lookup_secret`` authenticates more clients; ``shutdown`` stops the node."""
 
     def __init__(
         self,

@@ -21,7 +21,7 @@ from brokers.environment import env
 MAX_CONCURRENT_VHOST_CHECKS: Final = 8
 VHOST_CHECKS_TIMEOUT_S: Final = 10.0
 LEASE_TIMEOUT_S: Final = 3.0
-"""How long a login waits for a majority, so that a short pause of a node fails no request."""
+"""The time that a login waits for a majority, so that a short pause of a node fails no request."""
 
 
 @dataclass(slots=True)
@@ -144,5 +144,5 @@ class AuthenticationApi(ManagementApi):
 
     def _require_ready(self) -> None:
         if not self._local.ready.is_set():
-            # Its copy of the users may be outdated or empty, and a refusal would count as a failed login.
+            # This node's copy of the users may be outdated or empty, and a refusal would count as a failed login.
             raise unavailable(f"{self._local.me.name} is starting and has not joined the cluster yet")

@@ -120,7 +120,7 @@ class ClusterRows(Component):
         self._changed = asyncio.Event()
         self._watchers = 0
         self._peer_has_watchers: dict[int, bool] = {}
-        """True if each peer has watchers."""
+        """For each peer, True if a client watches the cluster's status through it."""
         self._is_watched = False
         self._is_running = False
 

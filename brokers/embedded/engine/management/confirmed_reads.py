@@ -16,7 +16,7 @@ from brokers.embedded.engine.node.scheduler import TICK_S
 
 ITEMS_PER_TURN: Final = 250
 CONFIRM_TIMEOUT_S: Final = 2.0
-"""One late heartbeat makes all leaders of a node commit an entry. On a busy node, they are rarely all done."""
+"""The timeout for confirming leadership. On a busy node, some leaders are nearly always waiting for that."""
 
 Item = TypeVar("Item")
 

@@ -73,7 +73,7 @@ def has_topology(state: MetadataState, item: Item) -> bool:
         return name in vhost.queues and _is_exported(vhost.queues[name], is_complete=True)
     kind = ResourceKind.QUEUE if item["destination_type"] == "queue" else ResourceKind.EXCHANGE
     source, routing_key = item["source"], item["routing_key"]
-    if kind is ResourceKind.QUEUE and is_session_queue(name):  # It has too many bindings for a scan per item.
+    if kind is ResourceKind.QUEUE and is_session_queue(name):  # Too many bindings to scan per item.
         try:
             arguments = arguments_from_json(item["arguments"] or {})
             return vhost.has_binding(Binding(vhost_name, source, kind, name, routing_key, arguments).key)

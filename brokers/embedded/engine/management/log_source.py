@@ -52,7 +52,7 @@ _ROLLED_BACK: Final = "the cluster was rolled back during the backup. Create a n
 
 @dataclass(slots=True)
 class Reader:
-    """The progress of the archiver or a standby since its last full poll. ``max_entries`` is per queue and poll."""
+    """The read progress of the archiver or a standby. ``max_entries`` limits each queue's part of one poll."""
 
     name: str
     includes_local_vhosts: bool
@@ -299,7 +299,7 @@ class LogSource(ConfirmedReadsApi):
         return info
 
     def _continuing_replica(self, info: QueueInfo, identity: QueueIdentity) -> QueueReplica:
-        """Return the replica, if it has the same messages at the positions that ``identity`` covers."""
+        """Return the replica if it still has the messages that the queue had at ``identity``."""
         replica = self._readable_replica(info.group)
         if not replica.state.term_history.continues(identity.history):
             raise not_found(f"queue {info.name!r} has other messages now; it was salvaged, or {_ROLLED_BACK}")

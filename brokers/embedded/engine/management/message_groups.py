@@ -108,7 +108,7 @@ def _describe(
 ) -> MessageGroup | None:
     """Describe a group by its first message, which was at ``position``. Return None if the group is gone."""
     replica, dispatcher = queue.replica, queue.leader.dispatcher
-    if position in replica.state.settled:  # It was acked during the count.
+    if position in replica.state.settled:  # The message was acked during the count.
         head = None if dispatcher.groups is None else dispatcher.groups.find_head(key)
         if head is None or head in replica.state.settled:
             return None

@@ -206,7 +206,7 @@ _DELIVERIES = frozenset({MessageEvent.DELIVERED, MessageEvent.REDELIVERED})
 
 @dataclass(frozen=True, slots=True)
 class TraceEnd:
-    """How a message left its queue.
+    """The final outcome of a message that has left its queue.
 
     ``outcome`` is one of ``OUTCOMES``, ``reason`` is the dead-letter reason, ``at`` is the time in
     milliseconds, and ``by`` is the consumer. Unknown values are None.

@@ -38,11 +38,11 @@ from brokers.patterns.wildcards import search_matcher
 MAX_COPIED_BYTES = 256 << 10
 MAX_COPIED_MESSAGES = 128
 MAX_SCANNED_TOPICS = 8192
-"""A page of retained messages for a subscriber ends at any of these limits."""
+"""Maximum topics examined for one page of retained messages. The related limits also end a page."""
 MAX_PROXY_BACKLOG_BYTES: Final = 8 << 20
-"""It also ends if this node has this much uncommitted for the session's queue, as when many clients subscribe."""
+"""A page also ends when this node has this many uncommitted bytes for the session's queue."""
 AWAIT_RETAINED_TIMEOUT_S = 2.0
-"""An alarm can hold messages back for a long time, and must not keep clients from subscribing."""
+"""The timeout of the wait for retained messages in transit, so that an alarm cannot block subscriptions."""
 MAX_PAGE_BYTES: Final = 1 << 20
 BACKLOGS_TIMEOUT_S: Final = 2.0
 """The sessions of a queue whose leader does not respond within this time are listed without their counts."""

@@ -36,7 +36,7 @@ class ConfirmedPublisher:
         self.copies = copies
 
     def resume(self) -> ConfirmedPublisher:
-        """Return a publisher for another attempt, which knows what this one has stored."""
+        """Return a publisher for a retry, which skips the copies that this publisher has already stored."""
         publisher = ConfirmedPublisher(self._queues, self.copies)
         publisher.confirmed_positions = self.confirmed_positions
         return publisher

@@ -125,7 +125,7 @@ DEAD_LETTER_REASONS: Final = {
     "maxlen": SettleOutcome.DROP,
     "delivery_limit": SettleOutcome.LIMIT,
 }
-"""The counters that follow those of ``COUNTER_NAMES``. Only the name of the fastest one is reported."""
+"""The dead-letter counters, which follow those in ``COUNTER_NAMES``. Only the fastest-growing is reported."""
 EMPTY_ROW: Final = queue_row(asdict(Queue("", "")))
 """The row of a queue for which no statistics are known."""
 

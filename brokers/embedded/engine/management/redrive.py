@@ -66,7 +66,7 @@ MAX_BATCH_MESSAGES = 2000
 MAX_BATCH_BYTES = 4 << 20
 """Approximate limit of the total body size of a batch."""
 BATCH_TIMEOUT_S = 4.0
-"""How long a call waits for its batch. The caller can then repeat the call."""
+"""The time that a call waits for its batch. The caller can then repeat the call."""
 POLL_INTERVAL_S = 0.002
 """Interval between checks of whether a settlement is committed."""
 

@@ -342,7 +342,7 @@ MAX_SUMMARY_KEYS = 1000
 MAX_FINISHED_JOBS = 200
 """Number of finished jobs whose status can still be requested."""
 CANCEL_TIMEOUT_S = 4.0
-"""How long a canceled job waits for the confirms of its in-flight messages."""
+"""The time that a canceled job waits for the confirms of its in-flight messages."""
 
 
 class ReplayApi(ManagementApi):

@@ -114,7 +114,7 @@ class TopologyApi(ManagementApi):
     async def _exchange_rows(self, exchanges: Iterable[Exchange]) -> list[rows.ExchangeRow]:
         exchange_rows, pacer = [], Pacer()
         for exchange in exchanges:
-            if exchange.vhost in self._state.vhosts:  # It can be deleted during a pause.
+            if exchange.vhost in self._state.vhosts:  # The vhost can be deleted during a pause.
                 exchange_rows.append(self._exchange_row(exchange))
             await pacer.pace()
         return exchange_rows
@@ -136,7 +136,7 @@ class TopologyApi(ManagementApi):
     async def do_find_bindings(self, command: api.FindBindings) -> Listing[Binding]:
         query, vhost = command.query, self._vhost("/" if command.vhost is None else command.vhost)
         bindings = _stored_bindings(vhost, command.source, _destination(command))
-        if vhost.mqtt.subscriptions:  # They would push the applications' bindings off the first page.
+        if vhost.mqtt.subscriptions:  # Subscriptions would push other bindings off the first page.
             bindings = sorted(bindings, key=lambda binding: binding.destination in vhost.mqtt.tries)
         page, total = select(
             bindings,

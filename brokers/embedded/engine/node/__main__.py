@@ -38,7 +38,7 @@ def main() -> int:
     configuration = rabbitmq_conf.apply(options.home)
     handler = logging.StreamHandler(sys.stderr)
     logging.basicConfig(handlers=[handler])
-    logging.getLogger("asyncio").addFilter(RateLimit())  # It reports protocol errors of any client.
+    logging.getLogger("asyncio").addFilter(RateLimit())  # asyncio logs the errors of any client.
     try:
         handler.setFormatter(create_formatter(options.name))
         for warning in configuration.warnings:

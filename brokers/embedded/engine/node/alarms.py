@@ -138,7 +138,7 @@ class Alarms:
         self._flow.admit_messages()
 
     def _find_throttled(self) -> list[str]:
-        """Return the virtual hosts that have more than an equal part of too large a backlog."""
+        """Return the virtual hosts to throttle: those with more than an equal share of an oversized backlog."""
         backlogs = self._queues.publish_backlog.vhosts.items()
         sizes = {
             name: item.size - item.exempt_bytes for name, item in backlogs if item.size > item.exempt_bytes
@@ -211,7 +211,7 @@ class Alarms:
         return max(0.0, smallest / self._nodes_per_disk)
 
     def headroom_in_alarm(self) -> float:
-        """Return the bytes that fit although publishers are blocked, which is 0 except in a disk alarm."""
+        """Return the bytes that may still be written while publishers are blocked. 0 except in a disk alarm."""
         return self._shared_headroom() if self._cluster_alarms == {DISK} else 0.0
 
     def _blocked_reason(self) -> str:

@@ -16,7 +16,7 @@ from brokers.hardware import machine_boot_id
 
 RATE_SCALE: Final = 10_000
 MAX_SLEW: Final = 100
-"""Maximum rate correction, in units of ``1 / RATE_SCALE``."""
+"""Maximum change of the clock's rate while it is being corrected, in units of ``1 / RATE_SCALE``."""
 SLEW_PERIOD_NS: Final = 10 * 10**9
 """Time in which the clock would converge if the rate correction were unlimited."""
 NS_PER_MS: Final = 10**6
@@ -108,7 +108,7 @@ class SteadyClock:
         return int((self._wall_clock() + self.peer_clocks.median_skew(peers)) * 1000)
 
     def check(self, peers: Iterable[int], is_cluster_empty: bool, offset_ms: int | None = None) -> None:
-        """Slew toward the ``system_time``. Called about twice a second.
+        """Adjust the clock's rate so that it approaches ``system_time``. Called about twice a second.
 
         If ``is_cluster_empty``, nothing can expire, so the clock is stepped instead. Nothing expires on a standby
         either, whose messages have the primary's timestamps: it steps to each new ``offset_ms`` from its system

@@ -16,7 +16,7 @@ OVER_BUDGET_PAUSE_MS = 1_000
 
 
 class Lane(NamedTuple):
-    """The place where a task waits for time on its node."""
+    """The virtual host and ordering key under which a task waits for its share of the event loop."""
 
     scheduler: Scheduler
     key: Hashable

@@ -39,17 +39,17 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.manager import Queues
 
 CAPACITY_FRACTION: Final = 0.9
-"""The owners may grow until the node has reached this fraction of its memory limit."""
+"""The fraction of the node's memory limit that connections, links, queues and the topology may fill."""
 MIN_CAPACITY_BYTES: Final = 8 << 20
 MIN_GUARANTEED_BYTES: Final = 2 << 20
 SMALL_QUEUE_BYTES: Final = 64 << 10
 """A queue with less memory is restricted only if it is transient, and its virtual host is far over its share."""
 HYSTERESIS_DIVISOR: Final = 16
-"""A restriction ends when there is room for this part of the queue's or the virtual host's size."""
+"""A restriction ends when there is room for 1/N of the queue's or the virtual host's current size."""
 MAX_MEASURED_QUEUES: Final = 2000
 """The number of queues that one update measures."""
 GUARANTEED_POLICIES: Final = 100
-"""This many policies are always accepted, because a policy can free memory."""
+"""This many policies are accepted even when memory is low, because a policy can free memory."""
 _GROWING_COMMANDS: Final = (
     commands.DeclareQueue
     | commands.DeclareExchange
@@ -109,7 +109,7 @@ class Shares:
         return 0 if self.memory.largest is None else self.memory.largest.size
 
     def set_memory_capacity(self, resident_bytes: int, *, has_alarm: bool) -> None:
-        """Let the owners have the memory that the rest of the process does not need.
+        """Make the memory that the rest of the process does not need available to the virtual hosts.
 
         That rest is measured, so it also corrects the owners' estimates. Brief peaks are ignored.
         """
@@ -132,7 +132,7 @@ class Shares:
         self.disk.guaranteed = {"queue": margin_bytes // 16}
 
     def check(self) -> None:
-        """Measure what changes slowly, and close what no longer fits. Called about twice a second."""
+        """Update the slowly changing sizes, and close connections far over their share. Called twice a second."""
         vhosts = self._metadata.state.vhosts
         self._limits = {
             name: limit for name, vhost in vhosts.items() if (limit := vhost.limits.get(MAX_BYTES, -1)) >= 0
@@ -268,7 +268,7 @@ class Shares:
             self._apply()
 
     def _notify_leaders(self, groups: set[int]) -> None:
-        """Let the leaders of the queues that use too much memory on any node free what they can."""
+        """Notify the leaders of queues that use too much memory on any node, so that they free some."""
         previous, self._notified = self._notified, groups
         for group in sorted(previous | groups):
             replica = self._queues.replicas.get(group)
@@ -307,7 +307,7 @@ class Shares:
         self.stored[info.vhost] += owners.stored_bytes
 
     def _find_over_limit(self) -> dict[int, Resource]:
-        """Return the queues that have more than an equal part of a blocked virtual host's ``max-bytes``.
+        """Return the queues that use more than an equal share of a blocked virtual host's ``max-bytes``.
 
         Only the others accept copies of dead letters and delayed messages, so consumers can always drain these.
         """

@@ -29,7 +29,7 @@ CONNECTED_WITHIN_S = 3.0
 REFUSE_CLIENTS_AFTER_S = 60.0
 """A primary that the lag limit has blocked for this long refuses clients, so that they try the other site."""
 CHECKPOINT_INTERVAL_S = 5.0
-"""The standby gets the progress of links only this often, because it reads all definitions again."""
+"""The interval for sending link checkpoints to the standby. Each makes it read all definitions again."""
 
 
 def monotonic_s() -> float:
@@ -61,7 +61,7 @@ class SiteGuard:
         return self._metadata.state.site
 
     def limit_format(self, supported: int) -> int:
-        """Return how far the other site lets this one raise its format. See ``site_pair.limit_format``."""
+        """Return the highest cluster format that the other site permits. See ``site_pair.limit_format``."""
         report, received_at, key = self.contact or (None, -inf, "")
         # The other site may have been rolled back since an older report.
         is_current = key == self.site.key and monotonic_s() - received_at < CONNECTED_WITHIN_S

@@ -16,7 +16,7 @@ VARIABLES: Final = (
     "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
     "RABBITMQ_SERVER_START_ARGS",
 )
-"""In the order of the command line."""
+"""The variables that hold Erlang arguments, in the order of Erlang's command line."""
 _APPLICATION: Final = re.compile(r"-(rabbit\w*|ra|ssl|mnesia)")
 _FLAG: Final = re.compile(r"[-+][A-Za-z]")
 _PIECE: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|.""", re.DOTALL)

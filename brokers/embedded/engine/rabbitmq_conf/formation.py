@@ -54,7 +54,7 @@ def _pod_host(context: Context) -> str:
 
 
 def loopback_users(entries: Sequence[Entry], context: Context) -> str:
-    """List the loopback users. Clusters empty the list for their own user, but ``MQ_PEERS`` needs guest in it."""
+    """List the loopback users. Cluster setups often empty the list, but ``MQ_PEERS`` needs guest in it."""
     users = enabled_names(entries, context)
     default_user = context.env.text("MQ_DEFAULT_USER") or context.value("default_user") or "guest"
     is_cluster = _uses_kubernetes(context) or _backend(context) == "dns" or len(context.find(_NODES)) > 1

@@ -21,7 +21,7 @@ class Context:
     entries: Mapping[str, Entry]
     env: Environment
     warnings: dict[str, str] = field(default_factory=dict)
-    """By key, so that no key gets more than one warning."""
+    """The warnings by key, so that no key gets more than one."""
 
     def find(self, *patterns: str) -> list[Entry]:
         """Return the entries whose keys match, in the order of ``patterns``. ``*`` matches any text."""

@@ -18,7 +18,7 @@ ENVIRONMENT_KEYS: Final = {
     "RABBITMQ_DEFAULT_PASS": "default_pass",
     "RABBITMQ_DEFAULT_VHOST": "default_vhost",
 }
-"""The variables that replace a key."""
+"""The environment variables of RabbitMQ that override a key of ``rabbitmq.conf``."""
 _ENVIRONMENT_PREFIXES: Final = (
     *("RABBITMQ_NODE_PORT", "RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_MNESIA_", "RABBITMQ_LOG"),
     "RABBITMQ_VM_MEMORY_HIGH_WATERMARK",

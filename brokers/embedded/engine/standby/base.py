@@ -39,7 +39,7 @@ class SiteComponent(ConfirmedReadsApi):
         )
 
     async def _report(self) -> SiteReport:
-        """Describe this site. A role or a limit is reported only when it binds all nodes that can still serve."""
+        """Return a report for the other site. It has a role or limit only once all serving nodes obey it."""
         site, state = self._site, self._state
         if site.version != self._reported_version:
             barrier = asyncio.Event()

@@ -110,7 +110,7 @@ class BaseSnapshotCopy:
 def _decode_state(group: int, data: bytes) -> tuple[QueueState, bytes]:
     """Return the source's state, and the entry that completes the base snapshot with it."""
     state = QueueState.load(zlib.decompress(data))
-    state.index = PositionIndex()  # It can be large, and refers to the source's log.
+    state.index = PositionIndex()  # The index can be large, and refers to the source's log.
     return state, source_entries.encode_base(Cursor(group, state.applied, 0, state.checksum), state.dump())
 
 

@@ -31,7 +31,7 @@ from brokers.embedded.engine.standby.base import SiteComponent
 MAX_ENTRY_BYTES: Final = 128 << 10
 MIN_COMMAND_BYTES: Final = MAX_ENTRY_BYTES // 100
 MAX_PASSES: Final = 4
-"""A change can remove other definitions, such as a replaced exchange's bindings. The next pass restores them."""
+"""Maximum passes over the definitions. A change can remove others, such as bindings, which need a new pass."""
 MIN_RETRY_DELAY_S: Final = 1.0
 MAX_RETRY_DELAY_S: Final = 30.0
 MAX_LISTED_FAILURES: Final = 20
@@ -48,7 +48,7 @@ class StandbyDefinitions(SiteComponent):
     """The primary's replicated queues, by their Raft group there."""
     _lines: dict[bytes, None]
     checkpoints: frozenset[bytes] | None = None
-    """The lines with the progress of links. ``apply`` omits them, because they must not precede the messages."""
+    """The encoded progress of links. ``apply`` omits it, because the messages must be replicated first."""
     applied_checkpoints: frozenset[bytes] | None = None
     _failures: Mapping[str, str] = {}
     """The reason for each change that has failed, by its ``describe_change``."""
@@ -126,7 +126,7 @@ class StandbyDefinitions(SiteComponent):
             yield command
 
     async def apply_checkpoints(self, lines: frozenset[bytes] | None) -> None:
-        """Apply the ``checkpoints`` that were loaded before the poll of a complete round."""
+        """Apply the link checkpoints that were read before a poll, once all messages of that poll are stored."""
         if lines is None or lines is self.applied_checkpoints:
             return
         changes = await self._diff_definitions(encode_checkpoints(self._state), dict.fromkeys(sorted(lines)))

@@ -47,14 +47,14 @@ RETRY_DELAY_S: Final = 0.25
 MAX_POLL_BYTES: Final = 8 << 20
 """The entries that one node of the primary returns in a round. Its last entry may exceed this."""
 POLLS_PER_HEADROOM: Final = 64
-"""In a disk alarm, the free space is divided among this many polls, because it is measured far less often."""
+"""In a disk alarm, one poll may use 1/N of the free space, which is measured far less often than polls run."""
 LARGE_DATA_BYTES: Final = 16 << 10
-"""The event loop runs after the entries of a queue that exceed this."""
+"""After this many bytes of one queue's entries, the standby yields to the event loop."""
 MAX_CONCURRENT_COPIES: Final = 256
-"""Includes the base snapshots that wait for a transfer, which starts as soon as another ends, not with a round."""
+"""Maximum base snapshots in progress, including those that wait for one of the ``MAX_TRANSFERS`` slots."""
 MAX_TRANSFERS: Final = 16
 PROGRESS_INTERVAL_S: Final = 1.0
-"""The interval at which the last cut is committed, unless the lag limit needs a shorter one."""
+"""The interval at which the recovery point is committed, unless the lag limit needs a shorter one."""
 RECHECK_INTERVAL_S: Final = 30.0
 """The interval at which the positions of idle queues are read again, in case a salvage has reset one."""
 ELECTION_WAIT_S: Final = 0.5
@@ -64,13 +64,13 @@ SWITCHOVER_TIMEOUT_S: Final = 15.0
 """If the standby cannot catch up with a stopped primary in this time, it lets the primary resume."""
 MAX_LISTED_QUEUES: Final = 100
 MAX_STALL_S: Final = 1.0
-"""If rounds find no cut for this long, the recovery point leaves out the queues that are behind."""
+"""If some queues stay behind for this long, the recovery point is reported without them."""
 
 _log = logging.getLogger(__name__)
 
 
 def add_site_state(progress: ReplicationProgress, site: Site, alarm: str) -> ReplicationProgress:
-    """Return ``progress`` with the fields that outlast a coordinator. ``alarm`` is ``Alarms.blocked``."""
+    """Return ``progress`` plus the state that survives a change of coordinator. ``alarm`` is ``Alarms.blocked``."""
     blocker = f"the standby would block publishers: {alarm}" if alarm else ""
     return replace(
         progress,
@@ -80,7 +80,7 @@ def add_site_state(progress: ReplicationProgress, site: Site, alarm: str) -> Rep
 
 
 class _Mark(NamedTuple):
-    """A round's poll, and the removals that were read before it. ``primary_time`` is in cluster time."""
+    """The state at the start of a poll, and the removals read before it. ``primary_time`` is in cluster time."""
 
     round: int
     started_at: float
@@ -112,19 +112,19 @@ class Follower(SiteComponent):
         self._cuts: Cuts[_Mark] = Cuts()
         self._cut: _Mark | None = None
         self._partial_cut: _Mark | None = None
-        """The last round, if the recovery point is that of the queues that ``progress`` does not list."""
+        """The last poll, if the reported recovery point leaves out the lagging queues listed in ``progress``."""
         self._stalled_since: float | None = None
         self._round = secrets.randbits(48)
         self._is_acknowledged = False
         self._needs_definitions = self._needs_targets = self._needs_full_poll = True
         self._targets: dict[int, int] = {}
         self._positions: dict[int, api.StandbyPosition] = {}
-        """By source. It lacks those whose target has no leader."""
+        """The position of each local queue, by the primary's Raft group. Queues without a leader are missing."""
         self._unsent: set[int] = set()
         """The sources whose ``ReadPosition`` has changed since the last poll."""
         self._deferring: set[int] = set()
         self._obsolete: dict[int, int] = {}
-        """The local queues that are never a target again, with the first round whose cut removes them."""
+        """The local queues that follow no queue of the primary, each with the first round that may delete it."""
         self._staged: dict[int, int] = {}
         """The local queue that each source's staging queue will replace."""
         self._copies: dict[int, tuple[BaseSnapshotCopy, asyncio.Task[None]]] = {}
@@ -227,7 +227,7 @@ class Follower(SiteComponent):
         return True
 
     async def _mark_history(self, site: Site) -> None:
-        """Check that the primary still has its marked history, and mark everything that was read since."""
+        """Detect a rollback of the primary by its ``Site.history_mark``, and then raise that mark on both sites."""
         known = self._site.history_mark
         mark = await self._client().send(api.SiteMarkHistory(known, is_rollback_recorded=False))
         if mark < known:
@@ -273,7 +273,7 @@ class Follower(SiteComponent):
         return poll
 
     def _max_poll_bytes(self) -> int:
-        """Continue in a disk alarm while there is room. The settlements that free the disk follow the messages."""
+        """Return the byte limit of a poll. Polling continues in a disk alarm, because later acks free space."""
         if not self._alarms.blocked:
             return MAX_POLL_BYTES
         share = self._alarms.headroom_in_alarm() / POLLS_PER_HEADROOM / max(1, len(self._led_groups))
@@ -336,7 +336,7 @@ class Follower(SiteComponent):
         return behind, any(behind.get(group) == "catching-up" for group in appends)
 
     async def _release_settlements(self, read_before: dict[int, api.StandbyPosition]) -> None:
-        """Apply the settlements that each source's target had read at the position ``read_before``."""
+        """Apply the deferred acks and other removals that each local queue had read up to ``read_before``."""
         appends = {}
         async for group, before in iter_yielding(read_before.items()):
             cursor = self._cursor(group)
@@ -346,7 +346,7 @@ class Follower(SiteComponent):
         self._record_positions(appends, await self._standby_queues.append(appends.values()))
 
     def _plan_append(self, head: LogHead, data: bytes, *, is_outdated: bool) -> Append:
-        """Return the entries for the source of ``head``. If its log is of no use, arrange for a base snapshot."""
+        """Return the entries to append for the queue in ``head``, or else request a base snapshot."""
         position = self._positions[head.group]
         append = Append(position.group, position)
         cursor = self._cursor(head.group) or (Cursor(head.group, 0, 0, 0) if position.is_blank else None)
@@ -386,7 +386,7 @@ class Follower(SiteComponent):
         self._needs_targets = True
 
     async def _prepare_targets(self) -> None:
-        """Apply new definitions, give each source a target, and read the positions that are unknown."""
+        """Apply new definitions, give each queue of the primary a local queue, and read unknown positions."""
         next_group = self._state.next_group
         if self._needs_definitions or self._definitions.is_retry_due:
             self._needs_targets = True
@@ -529,7 +529,7 @@ class Follower(SiteComponent):
             await copy.run()
 
     def _collect_copies(self) -> None:
-        """Take over the finished base snapshots. This precedes the poll, because they contain settlements."""
+        """Start to follow the queues whose base snapshots are complete. Call this before the poll."""
         for group in [group for group, (_, task) in self._copies.items() if task.done()]:
             copy, task = self._copies.pop(group)
             if copy.has_settlements:
@@ -542,7 +542,7 @@ class Follower(SiteComponent):
                 _log.warning("the base snapshot of queue %r starts again: %s", copy.source.name, error)
 
     async def _rehearse(self) -> bool:
-        """Copy each queue of a standby once. The logs of a standby cannot be followed."""
+        """Copy each queue of a standby once, for a rehearsal. A standby's logs cannot be followed continuously."""
         if self._site.synced_at:
             return False
         self._collect_copies()
@@ -564,7 +564,7 @@ class Follower(SiteComponent):
     # -- progress -------------------------------------------------------------------------------------
 
     def _record_round(self, mark: _Mark | None, behind: dict[int, LagReason]) -> None:
-        """Report the queues that are ``behind``. If they prevent a cut for long, the rest is at ``mark``."""
+        """Report the queues that are ``behind``. If they stay behind, report ``mark`` as the others' progress."""
         # A promotion drops the staging queues, however current they are.
         behind = {**dict.fromkeys(self._staged, "replacing"), **behind}
         self._partial_cut, behind_lag_s = None, 0.0

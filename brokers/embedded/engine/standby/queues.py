@@ -93,7 +93,7 @@ class StandbyQueues(SiteComponent):
             await asyncio.sleep(COMMIT_POLL_INTERVAL_S)
 
     def _is_expected(self, replica: QueueReplica, leader: QueueLeader, append: api.StandbyAppend) -> bool:
-        """Return whether the entries continue the queue. Those of a deposed coordinator, or a retry, may not."""
+        """Return whether the entries follow the queue's last one. A retry or a deposed sender may not match."""
         if append.expected is None or not _is_idle(replica, leader):
             return False
         position, expected = _position(replica), append.expected

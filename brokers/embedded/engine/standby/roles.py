@@ -69,7 +69,7 @@ _log = logging.getLogger(__name__)
 
 
 class SiteApi(SiteComponent):
-    """The constructor installs the standby in the node: its commands, its work and its ``LeaderFactory``."""
+    """The control API for the standby. The constructor registers its commands, tasks and ``LeaderFactory``."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class SiteApi(SiteComponent):
         site, tls, credential = self._site, self._credentials.tls, hello.get("invitation")
         if credential not in (SITE, SITE_INVITATION, SITE_REHEARSAL):
             return None
-        if not self._local.has_joined:  # Its metadata may have an old key, or none.
+        if not self._local.has_joined:  # This node's metadata may have an old key, or none.
             raise no_quorum(f"{self._local.me.name} is starting")
         if tls is not None:
             check_presented_certificate(hello, tls.own_certificate)
@@ -171,7 +171,7 @@ class SiteApi(SiteComponent):
         )
 
     async def _commit_reaction(self, key: str, react: Callable[[Site], Changes]) -> None:
-        """Commit the reaction to an answer of the site that has ``key``, unless that site was replaced since."""
+        """Commit the changes that the other site's answer requires, unless its ``key`` was replaced meanwhile."""
         while (site := self._site).key == key != "" and (changes := react(site)):
             try:
                 await self._change_site(site, changes)
@@ -194,7 +194,7 @@ class SiteApi(SiteComponent):
             self._contact_problem = error.text
 
     async def contact_before_serving(self) -> None:
-        """Learn whether a primary was replaced while it was down. Without an answer, it stays in doubt."""
+        """Ask the standby whether it took over while this primary was down. Until then, the role is unknown."""
         if self._site.key and self._site.is_writable and not self._site.is_rehearsal:
             try:
                 async with asyncio.timeout(STARTUP_CONTACT_TIMEOUT_S):
@@ -207,7 +207,7 @@ class SiteApi(SiteComponent):
         return not self._guard.knows_role
 
     async def _resolve_doubt(self) -> None:
-        """End the doubt when it has ended on another node, or when the site no longer has a standby."""
+        """Mark the site's role as known if another node knows it, or if the site no longer has a standby."""
         answers, _ = await self._calls.call_all(api.SiteDoubtHere(), CONTACT_INTERVAL_S)
         if not all(answers.values()) or not self._site.is_replaceable:
             await self._committer.await_current_metadata()  # That node may have learned of a new role.
@@ -262,7 +262,7 @@ class SiteApi(SiteComponent):
             return any(channel.unacked for client in clients for channel in client.channels.values())
 
         def is_settling() -> bool:
-            """A forwarded message that is not yet removed from its source would be forwarded again."""
+            """Return whether acks or forwarded messages are uncommitted. A switchover now would repeat them."""
             queues = self._queues
             leaders = (replica.leader for replica in queues.replicas.values())
             return (
@@ -454,7 +454,7 @@ class SiteApi(SiteComponent):
         await self._replace_standby(site, site_pair.detach)
 
     async def _replace_standby(self, site: Site, transition: Callable[[Site], Changes]) -> None:
-        """Ask the standby to release the lag limit, and commit ``transition``, which refuses if it has not."""
+        """Ask the standby to release the lag limit, then commit ``transition``, which fails if it has not."""
         if site.is_lag_enforced:
             await self._set_max_lag(None)
             if self._site.is_lag_enforced:

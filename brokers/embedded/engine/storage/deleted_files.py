@@ -20,14 +20,14 @@ from brokers.embedded.engine.storage.copies import copy_path
 from brokers.embedded.engine.storage.segment import Segment
 
 STEP_BYTES: Final = 128 << 10
-"""A step frees this much more than was written since the last one, so the delay does not raise the peak usage."""
+"""The bytes that one step frees, in addition to those written since the last step."""
 STEP_INTERVAL_S: Final = 0.05
 MAX_WRITTEN_BYTES: Final = 2 << 20
 """A step is due early once this much has been written, so that the steps of a busy log stay small."""
 MAX_DELETED_FILES: Final = 64
-"""Further files are freed when they are deleted. This bounds the descriptors and the space in use."""
+"""Maximum deleted files that are freed gradually. Further ones are freed at once, to bound the descriptors."""
 MAX_DESCRIPTOR_FRACTION: Final = 0.01
-"""Connections may use most of the descriptor limit, and the log fails if it cannot open a file."""
+"""The fraction of the file descriptor limit that deleted files may use. Connections may use most of the rest."""
 
 _log = logging.getLogger(__name__)
 

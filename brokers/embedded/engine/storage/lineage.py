@@ -1,4 +1,4 @@
-"""The lineage of a log: which processes of the node wrote it, and where the part of each process ends.
+"""The history of a log: which runs of the node's process wrote it, and where each run's part ends.
 
 Peers remember the boot ID of a node's last process and how far that process had synced the log (``sync_marker``).
 A log position alone cannot identify an outdated copy of the log, because the copy grows whenever a node starts on
@@ -68,7 +68,7 @@ class Lineage:
             self._write(boot, _RUNNING)
 
     def supersede(self, boot: int) -> None:
-        """Stop reporting the writes of process ``boot`` as missing, now that the log records their loss."""
+        """Stop reporting the writes of process ``boot`` as missing, because the log now records their loss."""
         self._write(boot, _SUPERSEDED)
 
     def _write(self, boot: int, end: Position) -> None:

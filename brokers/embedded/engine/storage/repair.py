@@ -99,7 +99,7 @@ class Repairer:
                 spans = [range(span.first, span.last + 1) for span in state.spans if span.segment == number]
                 snapshot = state.snapshot if state.snapshot_segment == number else None
             if snapshot is not None:
-                with suppress(DamagedRecord):  # It is registered as a fault.
+                with suppress(DamagedRecord):  # The read registers the damage as a fault.
                     read_snapshot_at(catalog, handle, group, snapshot)
             for index in (index for span in spans for index in span):
                 with suppress(DamagedRecord, KeyError):  # KeyError: it was truncated in the meantime.

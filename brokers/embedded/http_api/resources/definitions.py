@@ -32,7 +32,7 @@ routes = Routes()
 IMPORT_BATCH_SIZE: Final = 100
 """Items per control call. The node commits them one by one, and must finish before the call times out."""
 MIN_BYTES_PER_VALUE: Final = 8
-"""Large definitions have more bytes than this for each JSON value and for each line."""
+"""The lowest plausible size per JSON value or line of large definitions. It limits their number."""
 MAX_FORM_FIELDS: Final = 100
 MAX_REPORTED_ITEMS: Final = 20
 VHOST_SECTIONS: Final = ("policies", "exchanges", "queues", "bindings", "parameters")

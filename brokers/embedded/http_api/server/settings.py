@@ -18,7 +18,7 @@ from brokers.environment import Environment
 
 PROMETHEUS_OFFSET: Final = 10_020
 DISPLACED_OFFSET: Final = 1000
-"""Moves the management port of a further node that MQTT or STOMP needs, such as 15674."""
+"""The offset added to a further node's management port if MQTT or STOMP needs that port, such as 15674."""
 IPV6_LOOPBACK: Final = "::1"
 
 _ALL_ADDRESSES: Final = ("0.0.0.0", "::")  # noqa: S104  not bound

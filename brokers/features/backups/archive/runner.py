@@ -40,7 +40,7 @@ POLL_INTERVAL_S: Final = 1.0
 IDLE_POLL_INTERVAL_S: Final = 30.0
 """The interval while the database has no enabled archive."""
 STALLED_AFTER_S: Final = 20.0
-"""Exceeds the time that the start of an archiver, or a change of the writer, takes."""
+"""The time without progress after which an archive is stalled. It allows for an archiver's start or failover."""
 _SETTINGS: Final = ("revision", "name", "store", "enabled", "encrypted", "base_hours", "keep_days")
 
 

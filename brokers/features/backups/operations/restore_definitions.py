@@ -38,7 +38,7 @@ ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"}
 INCONCLUSIVE_FIELDS: Final = frozenset(
     {"password_hash", "hashing_algorithm", "description", EXPORTED_PAUSE_FIELD}
 )
-"""Fields whose difference is no conflict.
+"""The fields in which an existing definition may differ from the backup without being a conflict.
 
 Hashes are salted, each broker has its own text for "/", and an operator may pause a queue for the restore.
 """

@@ -259,9 +259,9 @@ SEARCH_TIME_BUDGET_S: Final = 1.0
 BATCH_SIZE: Final = 50
 """The number of messages per page. The user can ask for more."""
 PROBE_SIZE: Final = 8
-"""The number of matches first requested from a queue once the page is full, because few of them will be newer."""
+"""The number of matches first requested from a queue once the result page is full. Few will be newer."""
 MAX_BOOKMARKS: Final = 20
-"""The number of queues for which a link has the oldest listed match. Other queues are searched from their end."""
+"""Maximum queues whose search position the next page's URL stores. Others are searched from their end."""
 MAX_NAMED_QUEUES: Final = 10
 PAGE_TEMPLATE: Final = "clusters/search/messages.html"
 

@@ -494,7 +494,7 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
     [row] = [row for row in definitions["vhosts"] if row["name"] == vhost]
     if type_ == "quorum":  # so that clients can keep declaring queues without a type
         row = {**row, "metadata": {**row.get("metadata", {}), "default_queue_type": type_}}
-        row.pop("default_queue_type", None)  # It would take precedence over the metadata.
+        row.pop("default_queue_type", None)  # This field would take precedence over the metadata.
     return {
         **in_vhost,
         "vhosts": [row],

@@ -12,7 +12,7 @@ from brokers.text.translatable import gettext as _
 
 
 class SiteOperation(OperationType[P]):
-    """An operation on a pair of sites. It decides where all messages and credentials are, and who serves them."""
+    """An operation on a pair of sites. It controls which site has the messages and credentials, and serves them."""
 
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "standby"

@@ -190,7 +190,7 @@ class SetMaxLag(SiteOperation[MaxLagParameters]):
 
 
 class ContinueAlone(SiteOperation[Parameters]):
-    """Suspends the lag limit without the standby's consent, and ends the doubt of a restarted primary."""
+    """Lets the primary serve without its standby: suspends the lag limit, and confirms the role after a restart."""
 
     name: ClassVar[str] = "standby-continue-alone"
     title = gettext_lazy("Continue alone")

@@ -183,7 +183,7 @@ class EntityCommand(Command[Result]):
 
     def to_params(self) -> Params:
         params = super().to_params()
-        entity = params.pop(self.__struct_fields__[0])  # It can be a row, which has further fields.
+        entity = params.pop(self.__struct_fields__[0])  # A row has more fields than the entity.
         return {**params, **{name: entity[name] for name in self.entity_type.__match_args__}}
 
 

@@ -73,7 +73,7 @@ class GetSnapshot(Command[Snapshot]):
     queues: bool = True
 
     def encode_result(self, result: object) -> object:
-        return result  # It is plain JSON already, and copying thousands of queues would stall the node.
+        return result  # Already plain JSON. Copying thousands of queues would stall the node.
 
 
 class Overview(ClusterStatus):

@@ -131,7 +131,7 @@ class QueueTermHistory(NamedTuple):
 
 @declare("site_doubt_here", "read", "called node")
 class SiteDoubtHere(Command[bool]):
-    """Return whether the node is still in doubt about the role of its site."""
+    """Return whether the node does not know yet if the standby has taken over from its site."""
 
 
 @declare("site_term_histories", "read", timeout_s=SITE_TIMEOUT_S)

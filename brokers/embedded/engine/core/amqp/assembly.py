@@ -122,7 +122,7 @@ class PublishAssembler:
 
 
 def accept_header(connection: ClientConnection, header: bytes) -> bool:
-    """Validate a content header and its ``user_id``, and return whether the message is *special*.
+    """Validate a content header and its ``user_id``, and return the value for ``is_special``.
 
     A special message has additional routes (CC, BCC) or needs its header rewritten (BCC, direct reply-to,
     x-death); see ``port.Router.resolve_special``. An ordinary header is cached on the connection, because

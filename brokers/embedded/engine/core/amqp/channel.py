@@ -64,7 +64,7 @@ def isolate_errors(
 
 
 MAX_AUTHORIZATION_WAITS: Final = 100
-"""Requests to the HTTP backend for one message. Each CC or BCC key can need one."""
+"""Maximum requests to the HTTP backend for one message. Each CC or BCC key can need one."""
 CELERY_CLIENT: Final = "py-amqp"
 """The ``product`` client property of the library that Celery and kombu use."""
 

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _MAX_CHUNKS: Final = 64
 """This many buffered socket reads are joined, because the overhead of small chunks exceeds their contents."""
 _MAX_JOINED_BYTES: Final = 256 << 10
-"""An MQTT packet has a whole body, which must not be copied again for every few bytes that arrive."""
+"""Chunks are not joined beyond this size, so that a large MQTT packet is not copied again for every read."""
 MAX_LOGIN_LANES: Final = 32
 """Number of round-robin scheduling queues (lanes) for the input of connections that have not logged in yet.
 
@@ -191,7 +191,7 @@ class Connection:
         """The memory of its channels, consumers, client properties and the deliveries that MQTT holds back."""
         self.fixed_bytes = CONNECTION_BYTES + (TLS_BYTES if tls else 0)
         self.owner = broker.memory.create_owner(BEFORE_LOGIN, "connection", peer)
-        """Is charged with all of the connection's memory by ``update_memory``."""
+        """The account that ``update_memory`` charges with all of the connection's memory."""
         self._buffered_bytes = self._unacked_bytes = 0
         self.has_paced_settlements = False
         self._awaited_bytes = 0
@@ -320,7 +320,7 @@ class Connection:
         self.state_bytes += measure_table(self.client_properties)
 
     def release_memory(self) -> None:
-        """Stop charging ``owner``, and break the reference cycle with it."""
+        """Stop charging the connection's memory to ``owner``, and break the reference cycle with it."""
         self.owner.resize(0)
         self.owner.evict = bool
 
@@ -564,7 +564,7 @@ class Connection:
 
     @property
     def _yields_to_consumers(self) -> bool:
-        """Return whether to postpone this connection's input, because it seems to have publishes but no ack.
+        """True if this connection's input should wait, because it seems to contain publishes but no ack.
 
         Such input waits for other connections. A consumer gets at most one prefetch window per event loop
         iteration, so it would otherwise fall behind the publishers.

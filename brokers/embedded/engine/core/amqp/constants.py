@@ -99,11 +99,11 @@ class ConnectionSettings:
     """The largest frame accepted before ``connection.tune-ok``. It has to hold the password or token."""
     handshake_timeout: float = 10.0
     close_timeout: float = 10.0
-    """How long to wait for the client's ``close-ok``."""
+    """The timeout for the client's ``close-ok``."""
     silent_close_delay: float = 3.0
     """The delay before closing a connection that sent invalid frames or a wrong password."""
     send_timeout: float = 15.0
-    """How long a client may go without reading pending output."""
+    """The max time for which a client may leave pending output unread."""
     mechanisms: tuple[str, ...] = ALL_MECHANISMS
     """The SASL mechanisms with which applications may log in."""
     requires_tls: bool = False

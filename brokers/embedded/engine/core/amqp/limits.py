@@ -105,8 +105,8 @@ CHANNEL_BYTES: Final = 1700
 CONSUMER_BYTES: Final = 2400
 UNACKED_BYTES: Final = 200
 INCLUDED_STATE_BYTES: Final = 6000
-"""Enough for the client properties, one channel and one consumer. Such a connection is never evicted."""
+"""The state size that fits the client properties, one channel and one consumer. It never causes eviction."""
 READ_GRACE_S: Final = 3.0
 """A client that has read within this time is not closed for a few large deliveries."""
 LARGE_BYTES: Final = 256 << 10
-"""A larger message waits for memory before it is read, and a connection with less memory is never paused."""
+"""Messages above this size wait for memory before they are read. Smaller connections are never paused."""

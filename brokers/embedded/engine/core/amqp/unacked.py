@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.consumer import Consumer
 
 MAX_SETTLED_PER_STEP = 65_536
-"""More than the largest prefetch count. A multiple ack or nack that covers more continues in later time slices."""
+"""Maximum deliveries that one step of a multiple ack or nack settles. It exceeds any prefetch count."""
 
 PositionGroups = list[tuple["Consumer", list[int]]]
 """Queue positions grouped by consumer."""

@@ -16,7 +16,7 @@ DELAY_FIELD: Final = b"\7x-delay"
 MAX_WINDOW: Final = 1000
 """The maximum number of unconfirmed publishes."""
 CONFIRMS_PER_WINDOW_STEP: Final = 16
-"""The window starts at 1 and grows slowly, because a publish in flight can overtake a rejected one."""
+"""Confirms per increase of the window. It grows slowly, because a publish can overtake a rejected one."""
 SERIAL_AFTER_NACK_S: Final = 30.0
 """The window stays at 1 for this long after a nack."""
 RETRY_DELAYS_S: Final = (0.01, 1.0)
@@ -56,7 +56,7 @@ class ForwardingWindow:
         self._retry_delay_s = 0.0
         self._serial_until = -inf
         self._awaits_source = False
-        """True if uncommitted acks hold back the next publish. A probe would be one duplicate too many."""
+        """True if the next publish waits for the source to commit earlier acks, which limits duplicates."""
 
     @property
     def is_idle(self) -> bool:
@@ -98,7 +98,7 @@ class ForwardingWindow:
         return messages
 
     def on_return(self, returned: Message) -> None:
-        """Mark every publish that ``returned`` may be: it has no sequence number, and brokers edit headers."""
+        """Mark every publish that may be the ``returned`` message. ``basic.return`` has no sequence number."""
         candidates = self.in_flight.values()
         matches = [sent for sent in candidates if sent.body == returned.body and sent.route == returned.route]
         for message in matches or candidates:
@@ -167,7 +167,7 @@ class ForwardingWindow:
         self._queue_retries()
 
     def on_source_lost(self) -> None:
-        """Forget the deliveries, which the source requeues, except for one as a probe of the destination.
+        """Forget the deliveries, which the source requeues. Keep one to test whether the destination accepts it.
 
         The link must not consume again until it ``is_idle``. A source that keeps closing the connection of a
         waiting link, for example with a consumer timeout, would otherwise reach its delivery limit.

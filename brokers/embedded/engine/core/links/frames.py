@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.amqp.routes import join_route, split_route
 MESSAGE_CHANNEL: Final = 1
 """The only channel of a link's connection that carries messages."""
 FRAME_MAX: Final = 128 << 10
-"""Bounds the time for parsing one frame. Twice as much is accepted, because brokers add headers."""
+"""The max frame size, which bounds the parsing time. Twice as much is accepted: brokers add headers."""
 _DELIVER: Final = b"\x00\x3c\x00\x3c"
 _PUBLISH: Final = PUBLISH + b"\0\0"
 

@@ -46,7 +46,7 @@ class ExchangeHop:
         self._entries = {flag: encode_table({**entry, "redelivered": flag}) for flag in (False, True)}
 
     def forward_header(self, header: bytes, is_redelivered: bool) -> bytes | None:
-        """Return the content header to publish, or None if the message has been here or has no hop left."""
+        """Return the content header to publish, or None if the message has visited this broker or hit max-hops."""
         path = decode_selected_headers(header, (RECEIVED_FROM,)).get(RECEIVED_FROM)
         if isinstance(path, list):
             is_loop = any(has_visited(path, name, self.downstream.vhost) for name in self._own_names)

@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.routing import federation
 
 CHECKED_BINDINGS: Final = 100
 MAX_QUEUE_NAME_BYTES: Final = 253
-"""Leaves room for the suffix of the internal exchange."""
+"""The max length of the upstream queue's name. It leaves room for the suffix of the internal exchange."""
 
 Call = Callable[[m.Method], Awaitable[object]]
 Bindings = Mapping[tuple[str, str], Arguments]
@@ -70,7 +70,7 @@ class UpstreamExchange:
         self._call, self._hop, self._definition, self._queue = call, hop, definition, queue
         self._suffix = ""
         self._bound: dict[tuple[str, str], Arguments] = {}
-        """In the order of their next check."""
+        """The propagated bindings, in the order of their next check."""
         self.refusals: dict[tuple[str, str], str] = {}
         """The error for each binding that the upstream has refused."""
 
@@ -100,7 +100,7 @@ class UpstreamExchange:
         await declare_if_missing(self._call, m.QueueDeclare(self._queue, durable=True, arguments=arguments))
 
     async def rebuild(self, bindings: Bindings) -> None:
-        """Replace the bindings of earlier connections without a gap.
+        """Replace the bindings that earlier connections created, so that no message is lost in between.
 
         AMQP cannot list bindings. As in RabbitMQ, the internal exchanges A and B therefore replace each other.
         """
@@ -148,7 +148,7 @@ class UpstreamExchange:
             self.refusals.pop(key, None)
 
     async def check(self) -> None:
-        """Repeat the next few bindings, in case they were deleted. Raise ``AmqpError`` 404 for other losses."""
+        """Bind the next few bindings again, in case they were deleted. Raise 404 if a queue or exchange is gone."""
         await self._call(m.QueueBind(self._queue, self._internal_exchange))
         for key in list(islice(self._bound, CHECKED_BINDINGS)):
             self._bound[key] = self._bound.pop(key)

@@ -10,7 +10,7 @@ from typing import Any, Final
 PASSWORD_MASK: Final = "*" * 8
 TLS_FILE_OPTIONS: Final = frozenset({"cacertfile", "certfile", "keyfile"})
 MAX_URI_CHARS: Final = 8192
-"""Leaves room for an access token as the password."""
+"""The max length of a URI. It leaves room for an access token as the password."""
 
 # An "@" after the host is rejected: it suggests a password with an unescaped "/" or "?", which would be displayed.
 _URI: Final = re.compile(

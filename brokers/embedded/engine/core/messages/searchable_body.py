@@ -18,7 +18,7 @@ MAX_DECODED_BYTES: Final = 8 << 20
 MIN_DECODED_BYTES: Final = 256 << 10
 """The search always covers as much of a body as the viewer shows."""
 MAX_COMPRESSION_RATIO: Final = 1100
-"""Keeps the work proportional to the stored bytes. One layer of gzip cannot exceed 1032:1."""
+"""The max expansion of a body, which keeps the work proportional to its size. gzip cannot exceed 1032:1."""
 MAX_DECLARATION_BYTES: Final = 12 + 2 + 2 * 256
 """The fixed part of a content header, its flags, ``content_type`` and ``content_encoding``."""
 

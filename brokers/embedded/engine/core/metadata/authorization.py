@@ -109,7 +109,7 @@ class Authorizer(ABC):
 
     def _check(self, access: Access, kind: ResourceKind, name: str) -> None:
         if self.client_id is not None and kind is ResourceKind.QUEUE:
-            name = get_permission_name(self.client_id)  # It uses only its own part of a session queue.
+            name = get_permission_name(self.client_id)  # A client uses only its part of the queue.
         resource_name = _permission_name(kind, name)
         if not self._allows(access, kind, resource_name):
             description = errors.resource(kind, resource_name, self._vhost)

@@ -19,7 +19,7 @@ UNFINISHED: Final = "unfinished"
 
 
 class RemovalBudget:
-    """One of ``shares`` equal parts of a command's budget. The last removal may exceed it."""
+    """Limits what one command removes to 1/``shares`` of its budget. The last removal may exceed it."""
 
     def __init__(self, budget_bytes: int | None, shares: int = 1) -> None:
         self.remaining_bytes = inf if budget_bytes is None else budget_bytes / shares

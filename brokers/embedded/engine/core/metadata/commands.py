@@ -98,9 +98,9 @@ class GiveUpNodes(Command, frozen=True, tag="give_up_nodes"):
     fallback_node: int
     """Gets a replica of each queue that is left without one."""
     cluster: str
-    """A new ID: logs may resume from an earlier entry, which an archive must not treat as the same history."""
+    """A new cluster ID. Logs may resume from an earlier entry, so an archive must start a new history."""
     next_group: int
-    """The minimum for new queues, because logs may remain for queues whose declaration was lost."""
+    """The lowest Raft group ID for new queues, because logs may remain for queues whose declaration was lost."""
 
 
 class NodeStarted(Command, frozen=True, tag="node_started"):
@@ -309,7 +309,7 @@ class SetLinkCheckpoint(DefinitionCommand, frozen=True, tag="set_link_checkpoint
 class DeclareExchange(DefinitionCommand, frozen=True, tag="declare_exchange"):
     exchange: Exchange
     placement: Placement = Placement()
-    """For the internal queue of a delayed exchange."""
+    """The replica placement for the internal queue of a delayed exchange."""
 
 
 class DeleteExchange(DefinitionCommand, frozen=True, tag="delete_exchange"):
@@ -334,9 +334,9 @@ class Unbind(DefinitionCommand, frozen=True, tag="unbind"):
 
 class DeclareQueue(DefinitionCommand, frozen=True, tag="declare_queue"):
     queue: QueueInfo
-    """Its ``group`` and ``uid`` are assigned when the command is applied."""
+    """The queue to declare. Its ``group`` and ``uid`` are assigned when the command is applied."""
     placement: Placement = Placement()
-    """For a queue that has neither a home node nor replicas."""
+    """The replica placement for a queue that has neither a home node nor replicas."""
 
 
 class DeleteQueue(DefinitionCommand, frozen=True, tag="delete_queue"):
@@ -355,7 +355,7 @@ class SetReplicas(Command, frozen=True, tag="set_replicas"):
     name: str
     group: int
     replicas: Sequence[int]
-    """The preferred leader is first."""
+    """The IDs of the replica nodes, with the preferred leader first."""
 
 
 class ChangeMqttSessions(Command, frozen=True, tag="change_mqtt_sessions"):

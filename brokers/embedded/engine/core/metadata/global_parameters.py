@@ -16,7 +16,7 @@ MAX_NAME_BYTES: Final = 255
 """The limit for a parameter's name, and for the cluster name, which is sent in every connection.start frame."""
 MAX_VALUE_BYTES: Final = 256 * 1024
 MAX_VALUE_DEPTH: Final = 32
-"""Deeper values could exceed the recursion limit when a replica decodes the command or writes a snapshot."""
+"""Maximum nesting of a value. Deeper values could exceed the recursion limit on a replica."""
 
 
 def check_global_parameter(name: str, value: object) -> None:

@@ -27,7 +27,7 @@ NEVER_EXPIRES: Final = 0xFFFF_FFFF
 SESSION_BYTES: Final = 300
 """The size of a session or will without its variable parts, which counts toward the size of the topology."""
 EXCHANGE_BYTES: Final = 100
-"""The same for each unfinished QoS 2 exchange."""
+"""The size that each unfinished QoS 2 handshake adds to the size of the topology."""
 
 _SESSION, _FILTER, _OPTIONS, _IDENTIFIER = "x-mqtt-session", "x-mqtt-filter", "x-mqtt-options", "x-mqtt-id"
 _USER: Final = "x-mqtt-user"
@@ -67,7 +67,7 @@ class Subscription(NamedTuple):
     exchange: str
     queue: str
     user: str = ""
-    """The owner of the session, which an adoption restores."""
+    """The user who owns the session. It is needed to rebuild the session from its bindings."""
 
     @property
     def recipient(self) -> str:
@@ -126,7 +126,7 @@ class Will(Struct, frozen=True, array_like=True, gc=False):
     qos: int
     is_retained: bool
     properties: bytes
-    """In MQTT's encoding, without their length."""
+    """The will's properties in MQTT's encoding, without the length prefix."""
     delay_s: int
     owner: str = ""
     """The user of the connection, toward whose limits the will counts."""
@@ -159,20 +159,20 @@ NO_EXCHANGES: Final = Exchanges()
 class Session(Struct, frozen=True, array_like=True, gc=False):
     id: str
     connection: str = ""
-    """The ID of the latest connection, or empty for an adopted session."""
+    """The ID of the latest connection, or empty for an *adopted* session: one rebuilt from its bindings."""
     is_connected: bool = False
     user: str = ""
     expiry_s: int = 0
     changed_at: int = 0
     """When the client connected or disconnected, in cluster time (ms). 0 for a session without a record."""
     salt: str = ""
-    """Distinguishes the generations of QoS 2 messages, which start from 0 again after an adoption."""
+    """Keeps the deduplication keys of QoS 2 messages unique, because an adopted session counts from 0 again."""
     will: Will | None = None
     exchanges: Exchanges = NO_EXCHANGES
     retained_filters: tuple[int, ...] = ()
     """The checksums of the acknowledged topic filters whose retained messages are not all queued yet."""
     retained_after: str = ""
-    """The last routing key that was examined for the first of them, in hexadecimal."""
+    """The last routing key that was examined for the first of ``retained_filters``, in hexadecimal."""
     subscribed_at: int = 0
     """``MqttState.subscribed_at`` after the session's latest subscription that asked for retained messages."""
     is_ended: bool = False
@@ -210,17 +210,17 @@ class MqttState:
         self.size_by_user: dict[str, int] = {}
         """The bytes of each user's sessions, wills and subscriptions. Those without a record belong to ``""``."""
         self._subscription_bytes: dict[str, int] = {}
-        """By client ID."""
+        """The total size of each client's subscriptions, by client ID."""
         self._members: dict[str, dict[Subscription, None]] = {}
         """The subscriptions of each shared recipient, oldest first."""
         self.subscriptions: dict[str, dict[Subscription, int]] = {}
-        """Their sizes by client ID. After a restore, they can belong to a session that the client has replaced."""
+        """The sizes of the subscriptions by client ID. After a restore, they can belong to a replaced session."""
         self.tries: dict[str, TopicTrie[Subscription]] = {}
-        """By queue."""
+        """The topic trie of the subscriptions in each session queue."""
         self.recipients: dict[str, int] = {}
         """The number of subscriptions of each recipient."""
         self._by_binding: dict[BindingKey, Subscription] = {}
-        """Avoids parsing the bindings again."""
+        """The subscription of each binding, cached to avoid parsing the bindings again."""
 
     def find(self, client_id: str) -> Session | None:
         """Return a client's session, even if only its subscriptions are known."""

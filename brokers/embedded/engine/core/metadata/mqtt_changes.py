@@ -25,7 +25,7 @@ class SessionChange(Struct, frozen=True, array_like=True, tag_field="op"):
 
 
 class Connect(SessionChange, frozen=True, tag="connect"):
-    """Resume the session with the connection, user, expiry and will of ``session``, or else store that one."""
+    """Resume the client's session with the connection, user, expiry and will of ``session``, or create it."""
 
     session: Session
     is_clean_start: bool
@@ -58,7 +58,7 @@ class SaveRetainedFilters(SessionChange, frozen=True, tag="save_retained_filters
 
 
 class Expire(SessionChange, frozen=True, tag="expire"):
-    """Apply what is due in a disconnected session. An adopted one expires ``adopted_expiry_s`` from now."""
+    """Apply a disconnected session's due will and expiry. A rebuilt session expires in ``adopted_expiry_s``."""
 
     adopted_expiry_s: int
 

@@ -148,7 +148,7 @@ def plan_rebalance(
     eligible: Collection[int],
     excluded: Collection[int] = (),
 ) -> list[LeaderTransfer]:
-    """Plan leadership transfers until no leader leads two or more groups more than one of its followers.
+    """Plan leadership transfers until each leader's node leads at most one group more than its followers' nodes.
 
     ``leaders`` and ``replicas`` are keyed by group. Only ``eligible`` nodes receive leadership, and groups
     led by other nodes are moved first. Groups in ``excluded`` are not moved, and no group is moved twice.
@@ -197,7 +197,7 @@ SLOW_FACTOR: Final = 8
 BUSY_NODE_WRITE_LATENCY_S: Final = 0.5
 """A node with a longer recent write latency is busy. An election needs several sequential writes."""
 MIN_EXCLUSION_S: Final = 60.0
-"""How long a node with a slow disk is excluded from leadership. Doubles each time it is slow again."""
+"""The time for which a node with a slow disk may not lead. It doubles each time the disk is slow again."""
 MAX_EXCLUSION_S: Final = 3600.0
 
 WriteLatency = tuple[float, float]

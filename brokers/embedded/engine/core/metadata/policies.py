@@ -38,7 +38,7 @@ USER_LIMITS = (MAX_CONNECTIONS, MAX_CHANNELS)
 ALTERNATE_EXCHANGE = "alternate-exchange"
 TARGET_GROUP_SIZE = "target-group-size"
 MAX_POLICY_STEPS = 100_000
-"""The work that all policies of a virtual host may need for one name. Operator policies may need as much again."""
+"""Maximum steps for matching one name against a vhost's policies. Operator policies have the same limit."""
 MAX_DEFINITION_BYTES = 4096
 MAX_DEFINITION_VALUES = 64
 

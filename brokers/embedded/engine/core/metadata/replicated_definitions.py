@@ -132,7 +132,7 @@ def _is_replicated_definition(definition: Definition, queues: Mapping[str, Queue
 
 
 def affects_standby(state: MetadataState, event: events.Event) -> bool:
-    """Return whether ``event`` may change the lines. Those of transient queues do not, and are frequent."""
+    """Return whether ``event`` may change the replicated definitions. Events of transient queues never do."""
     if isinstance(event, events.QueueCreated):
         return is_replicated(event.info)
     if isinstance(event, events.QueueDeleted):
@@ -179,7 +179,7 @@ class DefinitionChanges:
             self._replaced_exchanges.append(structs.replace(removal, is_replaced=True))
 
     def _has_messages(self, command: DefinitionCommand) -> bool:
-        """Return whether a removal would delete queues, which has to wait for a complete round."""
+        """Return whether a removal would delete queues. It must then wait until a replication round is complete."""
         if isinstance(command, commands.SetVhost):
             vhost = self._state.vhosts.get(command.vhost)
             return vhost is not None and bool(vhost.queues or vhost.delay_queues)

@@ -42,7 +42,7 @@ class Site:
     key: str = ""
     """The secret with which the two sites authenticate each other. Empty if the cluster is not paired."""
     revocations: tuple[str, ...] = ()
-    """The ``revocation`` of each of the latest keys that this site has revoked."""
+    """The proofs (see ``revocation``) for the latest keys that this site has revoked."""
     is_detached: bool = False
     """True if the other site has revoked ``key``."""
     invitation_key: str = ""
@@ -55,7 +55,7 @@ class Site:
     max_lag_s: float | None = None
     """The lag limit that the primary's operator has requested."""
     limit_version: int = 0
-    """Identifies that request. The standby acknowledges it by storing the same value."""
+    """Identifies the requested ``max_lag_s``. The standby acknowledges the request by storing the same value."""
     lease_s: float | None = None
     """The lag limit that binds this primary, or on which this standby relies."""
     is_alone: bool = False
@@ -74,7 +74,7 @@ class Site:
     """A number that the primary commits at the standby's request, and the standby afterward. A primary with a lower
     number than its standby has lost a part of its history, so a queue that it lacks may never have been deleted."""
     is_primary_rolled_back: bool = False
-    """True on a standby from that discovery until it has compared all of its queues with the primary's."""
+    """True on a standby that has detected a rollback of the primary, until it has compared all queues."""
     failed_definitions: tuple[str, ...] = ()
     """On a standby, the first definitions that it could not replicate, each with the reason."""
     is_rehearsal: bool = False
@@ -88,7 +88,7 @@ class Site:
         return replace(self, **values)
 
     def revoke_key(self) -> tuple[str, ...]:
-        """Return ``revocations`` with that of the current key."""
+        """Return ``revocations`` plus the proof that the current key is revoked."""
         added = [revocation(self.key, self.epoch)] if self.key else []
         return (*self.revocations, *added)[-MAX_REVOCATIONS:]
 

@@ -126,7 +126,7 @@ def react(
 
 
 def _adopt_limit(primary: SiteReport) -> Changes:
-    """Assume the longest lease that the primary has, or may take once it sees this acknowledgement."""
+    """Make the standby assume the longest lag limit that the primary uses or may start to use."""
     lease_s = max(primary.lease_s or inf, primary.max_lag_s or inf)
     return {
         "max_lag_s": primary.max_lag_s,
@@ -178,7 +178,7 @@ def set_max_lag(site: Site, max_lag_s: float | None) -> Changes:
 
 
 def continue_alone(site: Site) -> Changes:
-    """Break the lease, and end any doubt. The limit applies again when the standby has caught up."""
+    """Let the primary serve without its standby. The lag limit applies again when the standby has caught up."""
     require_role(site, "primary", action="continue alone")
     return _differences(site, {"lease_s": None, "is_alone": True})
 
@@ -211,7 +211,7 @@ def accept_standby(site: Site, key: str, max_lag_s: float | None) -> Changes:
 
 
 def follow(site: Site, key: str, primary: SiteReport) -> Changes:
-    """Pair an empty cluster, or a fenced site, with ``primary``. The latter stays fenced until it rejoins."""
+    """Pair an empty cluster, or a fenced site, with ``primary``. A fenced site stays fenced until it rejoins."""
     role = "fenced" if site.role == "fenced" else "standby"
     return {"role": role, "epoch": primary.epoch, "key": key, "is_detached": False, "invitation_key": ""}
 
@@ -247,7 +247,7 @@ def decline_switchover(primary: SiteReport) -> Changes:
 
 
 def start_promotion(site: Site, wait_s: float | None) -> Changes:
-    """Promote by force, after ``wait_s``. A promoting site acknowledges nothing, so the lease runs out."""
+    """Start a forced promotion, which waits ``wait_s`` so that the primary's lease expires first."""
     require_role(site, "standby", "promoting", "fenced", "demoted", action="promote")
     if wait_s is None:
         return promote(site)

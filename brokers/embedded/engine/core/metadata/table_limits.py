@@ -11,7 +11,7 @@ MAX_ARGUMENT_VALUES = 256
 MAX_ARGUMENT_BYTES = 8192
 MAX_OPERATOR_VALUES = 1024
 MAX_OPERATOR_BYTES = 128 << 10
-"""Operators have higher limits, so that they can restore backups and import the definitions of RabbitMQ."""
+"""The higher size limit for operators, so that they can restore backups and import RabbitMQ's definitions."""
 
 
 def check_arguments_size(arguments: Mapping[str, object], resource: str, *, is_operator: bool) -> None:

@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 MAX_VHOST_BYTES = 64 << 20
 MAX_CLUSTER_BYTES = 128 << 20
-"""``control.protocol.MAX_LINE_BYTES`` is larger, because the statistics in a row can exceed their usual size."""
+"""The max size of the whole topology. With its statistics, it must fit in ``protocol.MAX_LINE_BYTES``."""
 RESERVED_VHOST_BYTES = 1 << 20
 """This much of each virtual host does not count toward the cluster's limit, up to a quarter of that limit."""
 MAX_USER_ROOM_FACTOR = 8
-"""The MQTT sessions of one user may be this many times as large as the room that they leave to the others."""
+"""One user's MQTT sessions may be this many times as large as the topology space left for other users."""
 QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
 """The usual size of a row without its names and its table."""
 WORD_BYTES, FREE_WORDS = 400, 8
@@ -36,7 +36,7 @@ VALUE_BYTES = 16
 """Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
 MEMORY_PER_ROW_BYTE = 3
 QUEUE_MEMORY_BYTES, BINDING_MEMORY_BYTES = 18_000, 1500
-"""The memory that a queue and a binding need beyond that, as measured on an idle node."""
+"""The memory that a queue and a binding need in addition to their rows, as measured on an idle node."""
 
 
 def measure_resource(resource: QueueInfo | Exchange | Binding) -> int:

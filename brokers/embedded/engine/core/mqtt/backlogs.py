@@ -40,7 +40,7 @@ class Backlog:
         self._sizes = array("I")
         """From ``_head`` on, the sizes of the messages that are not in ``_returned``. 0 for an expired one."""
         self._order = array("Q")
-        """Their positions."""
+        """The positions of the messages in ``_sizes``."""
         self._returned: list[tuple[int, int]] = []
         """A heap with the position and size of each requeued message. They precede the others."""
         self.owner: Owner | None = None
@@ -114,7 +114,7 @@ class _User:
     size: int = 0
     clients: dict[bytes, _Client] = field(default_factory=dict)
     largest: list[tuple[float, bytes]] = field(default_factory=list)
-    """A heap of the clients by their negated weight, with outdated entries. Empty until it is needed."""
+    """A max-heap of the clients by their usage, which may have outdated entries. Empty until it is needed."""
 
 
 class UserQuotas:

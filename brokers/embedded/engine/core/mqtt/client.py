@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.port import SessionService
 
 MAX_CLIENT_ID_BYTES: Final = 233
-"""The queue name in a client's permissions then has at most 255 bytes."""
+"""The max size of a client ID, so that the queue name in its permissions has at most 255 bytes."""
 MAX_FILTERS_PER_PACKET: Final = 1024
 MAX_FILTERS_PER_CHANGE = 64
 """More filters are committed in several steps, because each node applies a change without interruption."""
 MAX_PENDING_REPLIES = 32_768
 """Input waits while this many acknowledgements wait for a queue or for the session's record."""
 MAX_SHARED_QOS: Final = 1
-"""A message that a member leaves unacknowledged goes to another member, which QoS 2 forbids (section 4.8.2)."""
+"""The max QoS of a shared subscription. Redelivery to another member is forbidden at QoS 2 (section 4.8.2)."""
 
 _ORDERED_TYPES: Final = (packets.PUBREL >> 4, packets.DISCONNECT >> 4)
 """The packets that must not overtake a blocked PUBLISH."""
@@ -67,11 +67,11 @@ A result that is an ``AmqpError`` is raised at the ``yield``.
 
 
 class MqttFrontEnd:
-    """Implements ``translation.FrontEnd``."""
+    """The MQTT state machine of one client. Implements ``translation.FrontEnd``."""
 
     publishes: Publishes
     deliveries: Deliveries
-    """Both are set with CONNACK."""
+    """The handler of outgoing messages. It and the handler of publishes are set when CONNACK is sent."""
 
     def __init__(self, service: SessionService, connection: TranslatedConnection) -> None:
         self.service = service
@@ -90,7 +90,7 @@ class MqttFrontEnd:
         self.checks_topics = False
         """True if the session may have messages from a subscription that it no longer has."""
         self._filters: TopicTrie[str] | None = None
-        """The session's subscriptions for that check, built at its first use."""
+        """The session's subscriptions for ``checks_topics``, built at the first use."""
         self._awaits_backend = False
         self._silence_ms = 0
         self._connection_id = ""
@@ -334,7 +334,7 @@ class MqttFrontEnd:
     def _accept_will(self, message: packets.WillMessage, connection_id: str) -> Generator[Any, Any, Will]:
         connection, exchange = self.connection, self.service.settings.exchange
         to_route(exchange, message.topic)
-        messages.to_header(message.qos, message.properties, {}, 0, 0)  # It must be valid when it is due.
+        messages.to_header(message.qos, message.properties, {}, 0, 0)  # Validates the will now.
         if (error := (yield from self._authorize(partial(self._check_publish, message.topic)))) is not None:
             raise error
         if message.is_retained:
@@ -364,7 +364,7 @@ class MqttFrontEnd:
             proposal = replace(proposal, id=self._create_session_id(proposal))
             previous = self.vhost.mqtt.find(self.client_id)
             if previous is not None and not previous.user:
-                # It was adopted from bindings that name no user, so only the permissions can identify its owner.
+                # The session was rebuilt from bindings without a user, so only permissions identify its owner.
                 check = self._check_deletion if is_clean_start else self._check_subscription
                 for subscription in self.vhost.mqtt.get_subscriptions(previous.id).values():
                     if error := (yield from self._authorize(partial(check, subscription))):
@@ -544,7 +544,7 @@ class MqttFrontEnd:
         check_binding_source(authorizer, vhost, subscription.to_binding(vhost.name))
 
     def _check_backend(self) -> None:
-        """Raise if a refusal may only be a failure of the HTTP backend, which must not delete anything."""
+        """Raise if the HTTP backend has failed, so that its outage is not treated as a revoked permission."""
         account = self.connection.account
         if account is not None and account.remote is not None and account.remote.has_failed:
             raise MqttError(

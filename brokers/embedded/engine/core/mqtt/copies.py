@@ -115,7 +115,7 @@ class Copier:
         self._tag = 0
         self._step_copies = 0
         self._recipients: dict[tuple[bytes, object], Sequence[Recipient]] = {}
-        """By route and publisher."""
+        """The cached recipients, by route and publisher."""
         self._cached_count = 0
         self._version: tuple[object, int] = None, 0
         """The trie of subscriptions from which ``_recipients`` derives, and its version."""

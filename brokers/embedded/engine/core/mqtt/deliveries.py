@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
 
 SESSION_PACKET_IDS = 0x7FFF
-"""The identifiers above this one are for shared subscriptions, whose messages may be resent to another client."""
+"""The highest packet ID for a session's own messages. Higher IDs are for shared subscriptions."""
 MAX_NEWER_RETAINED: Final = 4096
 
 
@@ -37,7 +37,7 @@ class _Release:
 
     position: int
     checksum: int
-    """Tells the message from another one at the same position, as after a salvage."""
+    """Distinguishes the message from another one at the same position, for example after a salvage."""
     tag: int = 0
     """The delivery tag, 0 if the message has yet to arrive on this connection, or -1 if it has left the queue."""
     is_completed: bool = False
@@ -93,7 +93,7 @@ class Deliveries:
         """True during a SUBSCRIBE, whose messages must follow SUBACK."""
         self.is_copying_retained = False
         self.expected_retained = 0
-        """The retained copies that are queued. It is negative if some have arrived before their page's count."""
+        """The number of retained messages queued for the client. Negative if some arrived before their count."""
         self._newer_retained: dict[bytes, int] = {}
         """The publish times of the messages with the retain flag that may have overtaken retained copies."""
         self._header = b""
@@ -132,7 +132,7 @@ class Deliveries:
             consumer.unsent_count -= 1
             self._client.connection.state_bytes -= len(delivery[3]) + len(delivery[4])
         if waiting:
-            self._client.connection.wake()  # Its driver charges the memory.
+            self._client.connection.wake()  # The connection's driver charges the memory.
         else:
             self._waiting = None  # An empty deque is large, and most devices are idle.
         self._settle(finished_tags, Outcome.ACK)
@@ -278,7 +278,7 @@ class Deliveries:
             self.send_waiting()
 
     def _match_release(self, tag: int, delivery: Delivery) -> bool:
-        """Take over a delivery that an earlier connection has released or finished. Return whether it is one."""
+        """Continue a QoS 2 delivery that an earlier connection has released or finished. Return whether it has."""
         position, is_redelivered, route, _, body = delivery
         for packet_id, release in list(self.releases.items()):
             if release.tag or release.is_finishing:
@@ -288,7 +288,7 @@ class Deliveries:
                 release.tag = tag
             has_same_id = packet_id == position % SESSION_PACKET_IDS + 1
             if has_same_id and is_redelivered and position < release.position:
-                self._settle([tag], Outcome.ACK)  # Its identifier was reused, so only its ack was lost.
+                self._settle([tag], Outcome.ACK)  # The packet ID was reused, so only the ack was lost.
                 return True
             # Messages arrive in order, so one that was skipped has left the queue.
             is_gone = release.position < position or has_same_id

@@ -36,7 +36,7 @@ DELIVERY_HEADER: Final = "x-mqtt-delivery"
 """In a recipient's copy: the options of its subscriptions, followed by their subscription identifiers."""
 _PAYLOAD_FORMAT_HEADER: Final = "x-mqtt-payload-format"
 _USER_PROPERTIES_HEADER: Final = "x-mqtt-user-properties"
-"""Names and values in turn, if a table cannot represent them."""
+"""The header with the user properties as a flat list of names and values, if a table cannot hold them."""
 _RESPONSE_TOPIC_HEADER: Final = "x-reply-to-topic"
 _CORRELATION_HEADER: Final = "x-correlation-id"
 
@@ -45,7 +45,7 @@ QOS_MASK, NO_LOCAL, RETAIN_AS_PUBLISHED = 0x03, 0x04, 0x08
 IS_RETAINED_COPY: Final = 0x10
 """In ``DELIVERY_HEADER``: the copy was read from the retained messages for a new subscription."""
 IS_CORRECTION: Final = 0x20
-"""In addition to that flag: it was read because the session may have ended with another value."""
+"""Set with ``IS_RETAINED_COPY`` if the copy is resent because the session may have an outdated value."""
 
 _MAX_SHORT_BYTES, _MAX_BINARY_BYTES = 255, 0xFFFF
 _MAX_TWICE_BYTES: Final = 16 << 10

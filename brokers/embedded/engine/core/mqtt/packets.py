@@ -26,9 +26,9 @@ RETAIN_FLAG, DUP_FLAG = 0x01, 0x08
 
 MAX_PACKET_BYTES: Final = 268_435_460
 MAX_CONTROL_PACKET_BYTES: Final = 64 << 10
-"""The limit for all packets except PUBLISH, and for the properties of that."""
+"""The max size of all packets except PUBLISH, and of the properties of a PUBLISH packet."""
 MAX_PROPERTIES: Final = 1024
-"""Limits the time that one packet can take."""
+"""Maximum properties in one packet, which limits the time for parsing it."""
 VERSION_NAMES: Final = {(b"MQIsdp", 3): "3.1", (b"MQTT", 4): "3.1.1", (b"MQTT", 5): "5.0"}
 
 

@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 
 MAX_WORDS: Final = 8
-"""Longer keys end with a wildcard instead, which bounds the size of the trie. A false match only waits."""
+"""Longer keys are cut and end with a wildcard, which bounds the trie. A false match only delays a publish."""
 
 
 def _to_short_key(topic_filter: str) -> str:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class MqttSettings:
-    """See the variables ``MQ_MQTT_*``."""
+    """The MQTT settings from the ``MQ_MQTT_*`` variables."""
 
     exchange: str
     vhost: str

@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
 
 RECEIVE_MAXIMUM: Final = 1024
-"""It is enforced only for QoS 2, because popular clients ignore it, and back-pressure limits the other messages."""
+"""Maximum unacknowledged publishes per client. It is enforced only for QoS 2: popular clients ignore it."""
 MAX_UNRELEASED_V3: Final = 16_384
-"""Earlier versions cannot announce a limit."""
+"""Maximum QoS 2 messages that await PUBREL for MQTT 3, which cannot announce a limit to the client."""
 
 MAX_OPEN_GENERATIONS: Final = 6
 
@@ -96,27 +96,27 @@ class Publishes:
         self._salt = session.salt
         exchanges = session.exchanges
         self._generations = {packet_id: generations for packet_id, _, generations in exchanges.received}
-        """For each QoS 2 message that awaits PUBREL, by packet identifier."""
+        """The *generation* of each QoS 2 message that awaits PUBREL. It distinguishes reuses of a packet ID."""
         self._is_stored = {packet_id: True for packet_id, is_stored, _ in exchanges.received if is_stored}
         """True once the message is stored. An identifier is absent if an earlier connection left that unknown."""
         self._inherited = dict.fromkeys(self._generations)
         """The recorded packet identifiers for which this connection has not received PUBLISH."""
         self._dropped: dict[int, tuple[int, ...]] = {}
-        """The generations of those that are no longer recorded. The next connection may get an older record."""
+        """The generations of packet IDs that are no longer recorded, in case an older record is resumed."""
         self._generation = generation = exchanges.generation
         open_generations = (
             sorted({*exchanges.open_generations, generation, generation + 1}) if is_resumed else []
         )
         self._open_generations = tuple(open_generations[-MAX_OPEN_GENERATIONS:])
         self.receipts: list[_Receipt] = []
-        """Not a deque, which takes 700 bytes even if it is empty."""
+        """The messages that wait for their acknowledgement. A list, because even an empty deque takes 700 bytes."""
         self._by_tag: dict[int, _Receipt] = {}
         self._tag = self._awaited_at = 0
         self._aliases: dict[int, bytes] = {}
         self._topic = self._route = self._header = b""
         self._alias: int | None = None
         self._header_key: tuple[object, ...] = ()
-        """Consecutive messages usually have the same topic and properties."""
+        """The key of the last converted header. Consecutive messages usually have the same topic and properties."""
 
     def on_publish(self, flags: int, reader: Reader) -> bool:
         """Publish a message. Return False if the connection has stalled, and must present it again."""
@@ -166,7 +166,7 @@ class Publishes:
         return True
 
     def _await_wills(self) -> bool:
-        """Stall once if a will of an earlier connection has this topic. An alarm releases both at the same time."""
+        """Pause input once if an earlier connection's will has this topic, so that the will is published first."""
         client, connection = self._client, self._client.connection
         if not any(
             will.topic == self._topic for will in client.vhost.mqtt.due_wills.get(client.client_id, ())
@@ -254,7 +254,7 @@ class Publishes:
         )
 
     def record(self) -> tuple[tuple[tuple[int, bool, tuple[int, ...]], ...], int, tuple[int, ...]]:
-        """Start a generation, and return the first fields of ``Exchanges``."""
+        """Start a new generation of packet IDs, and return the QoS 2 state to store in ``Exchanges``."""
         self._generation += 1
         received = tuple(
             (packet_id, self._is_stored.get(packet_id, False), generations)
@@ -298,7 +298,7 @@ class Publishes:
                 if is_refused:
                     self._forget(receipt.packet_id)
                 elif receipt.packet_id not in self._is_stored:
-                    continue  # It repeats a message that has just been refused.
+                    continue  # The packet repeats a message that has just been refused.
                 elif not receipt.is_repeated:
                     self._is_stored[receipt.packet_id] = True
                 self._reply_after_save(packets.PUBREC, receipt.packet_id, receipt.reason)

@@ -27,7 +27,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 
 PAGE_SUFFIX: Final = b"+retained"
-"""Follows the recipient in a page of retained messages. No session ID or topic filter can end with it.
+"""Appended to the recipient of retained messages for a new subscription. No session ID or filter has it.
 
 A page has its own backlog, to which the session's limits do not apply. The next one is stored when it is empty.
 """
@@ -36,13 +36,13 @@ MAX_STEP_MESSAGES = 1024
 MAX_LIMIT_DELAY_MS: Final = 1000
 """The limits of sessions wait for pending deliveries, but in a busy queue only for this long."""
 EVICTION_DELAY_MS = 5000
-"""A session queue that has been over its share of the memory for this long ends the sessions that hold it up."""
+"""A session queue that exceeds its memory share for this long ends the sessions with the oldest messages."""
 EVICTION_DOUBLING_MS: Final = 500
-"""The number of ended sessions doubles at this interval, so that few culprits cost few sessions."""
+"""The number of sessions to end doubles at this interval, so that no more are ended than necessary."""
 MIN_MEMORY_BYTES = 64 << 10
 """A session in memory may always have this backlog before it loses QoS 0 messages."""
 MIN_EVICTION_BYTES = 4 << 20
-"""The same before it is ended. This allows for a burst, and for a page of retained messages."""
+"""A session in memory may always have this backlog before it is ended. It allows for a burst."""
 RECIPIENT_BYTES: Final = 600
 """The memory of the index of one session with a backlog, or of one retained message."""
 
@@ -328,7 +328,7 @@ class Recipients:
         return next(self.backlogs[key].positions.runs(self._ends.get(key, 0)), (None,))[0]
 
     def discard(self, key: bytes, end: int) -> None:
-        """Have ``take_excess`` return all indexed messages of a recipient below the position ``end``."""
+        """Mark a recipient's indexed messages below position ``end`` for removal by ``take_excess``."""
         self._ends[key] = max(end, self._ends.get(key, 0))
         self._grown[key] = None
         if key + PAGE_SUFFIX in self.backlogs and not self.is_last_value:
@@ -341,7 +341,7 @@ class Recipients:
         self.recheck()
 
     def recheck(self) -> None:
-        """Have ``take_excess`` check all recipients, because the limits have changed."""
+        """Make ``take_excess`` check all recipients again, because the limits have changed."""
         self._grown = dict.fromkeys((*self._grown, *self.backlogs))
 
     @property

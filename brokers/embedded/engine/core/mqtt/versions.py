@@ -17,15 +17,15 @@ from brokers.embedded.engine.core.amqp.table import Table
 RETAINED_AT_HEADER: Final = "x-mqtt-retained-at"
 """Present if the message was published with the retain flag. Times are cluster time in Unix milliseconds."""
 VERSION_HEADER: Final = "x-mqtt-version"
-"""The other fields of its ``Version``."""
+"""The header with the fields of a retained message's ``Version``, except for its time."""
 WILL_SEQUENCE: Final = 1 << 62
 MAX_SKEW_MS: Final = 500
-"""The nodes' clocks may differ by this much, so they cannot order messages that are closer."""
+"""The max clock skew between nodes. Timestamps that are closer than this do not give a reliable order."""
 MAX_DOUBT_AGE_MS: Final = 60_000
-"""A new leader assumes that its predecessor has resolved the doubts about older messages."""
+"""A new leader assumes that its predecessor has sent the corrections for messages older than this."""
 MAX_TOPICS, MAX_DOUBTS = 16_384, 65_536
 ITEM_BYTES: Final = 500
-"""The memory of one topic or doubt."""
+"""The memory in bytes of one tracked topic or pending correction."""
 
 
 class Version(NamedTuple):
@@ -64,7 +64,7 @@ class Version(NamedTuple):
         return self.sequence == WILL_SEQUENCE or 0 < self.at < stored_at - MAX_SKEW_MS
 
     def replaces(self, current: Version, stored_at: int) -> bool:
-        """Return whether this message is newer. One that has arrived promptly counts from its arrival."""
+        """Return whether this message is newer than ``current``. One that arrived promptly counts as newer."""
         if self.sequence == current.sequence == WILL_SEQUENCE:
             return True  # One node sends all wills, so the subscribers of a shared topic have this order too.
         return self.follows(current) or not (self.has_source_of(current) or self.is_late(stored_at))
@@ -75,7 +75,7 @@ class Doubt(NamedTuple):
     """The version of the session's last message."""
     stored_at: int
     is_live: bool = False
-    """False if that message belongs to a page, or if the session may have none."""
+    """False if that message was a stored retained message, or if the session may have received none."""
 
 
 class _Topic(NamedTuple):
@@ -87,14 +87,14 @@ class _Topic(NamedTuple):
 
 
 class RetainedOrder:
-    """The newest version of the topics that a queue's leader has seen most recently, and its doubts."""
+    """A queue leader's record of the newest version of recent topics, and of the corrections to send."""
 
     def __init__(self) -> None:
         self.now = 0
         self.on_doubt: Callable[[RetainedOrder], None] = lambda order: None
         self.topics: OrderedDict[bytes, _Topic] = OrderedDict()
         self.doubts: OrderedDict[tuple[bytes, bytes], Doubt] = OrderedDict()
-        """By routing key and session, oldest first.
+        """The pending corrections by routing key and session, oldest first.
 
         An empty session stands for those that have subscribed while the message was on its way.
         """
@@ -110,7 +110,7 @@ class RetainedOrder:
         self._set_doubt(key, b"", Doubt(version, stored_at), 0 < version.routed_at < stored_at - MAX_SKEW_MS)
 
     def on_copy(self, key: bytes, session: bytes, version: Version, stored_at: int, is_live: bool) -> None:
-        """Handle a message in a session queue. It ``is_live`` unless it belongs to a page."""
+        """Handle a message in a session queue. ``is_live`` is false for a copy of a stored retained message."""
         newest, _, _, rival_at = self.topics.get(key) or _Topic(version, stored_at)
         if version != newest and not version.has_source_of(newest):
             rival_at = max(rival_at, min(version.at, newest.at))
@@ -121,7 +121,7 @@ class RetainedOrder:
         self._set_doubt(key, session, Doubt(version, stored_at, is_live), has_doubt)
 
     def forget_old_topics(self, now: int) -> None:
-        """Free the memory of the topics that are quiet. Only a deletion is recorded nowhere else."""
+        """Forget the topics without recent messages. Keep deleted ones, because nothing else records a deletion."""
         for key, topic in list(self.topics.items()):
             if topic.stored_at < now - MAX_DOUBT_AGE_MS and not topic.is_deleted:
                 del self.topics[key]

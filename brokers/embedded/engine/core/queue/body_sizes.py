@@ -77,11 +77,11 @@ class UnreadyBytes:
         self.sizes = SizeTable()
         self.unmeasured = IntervalSet()
         self.is_strict = False
-        """True if a limit depends on the sizes. Then no message stays unmeasured."""
+        """True if a queue limit depends on the sizes. Every message is then measured."""
         self._proposed_bytes = 0
         """The size of the messages whose removal is proposed. They are no longer in ``sizes``."""
         self.overestimate = 0
-        """The bytes by which ``QueueState.bytes`` exceeds the real size.
+        """The number of bytes by which ``QueueState.bytes`` exceeds the real size.
 
         Removing messages by exact size keeps it.
         """
@@ -184,7 +184,7 @@ class UnreadyBytes:
         self.unmeasured.remove(first, end)
 
     def settle(self, runs: list[Run], ready_count: int) -> int:
-        """Return the body size of messages that are about to be removed. They stay in ``total`` until ``drop``.
+        """Return the body size of messages that are about to be removed. ``drop`` subtracts it from ``total``.
 
         If there are too many unmeasured messages to read, the rest count with the average size of the ready and
         the unmeasured messages.

@@ -1,4 +1,4 @@
-"""The two halves of a queue's circuit breaker: detecting that deliveries fail, and that they succeed again."""
+"""The two parts of a queue's circuit breaker: one detects failing deliveries, the other their recovery."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class Probes:
         self._backoff_step = failed_count
         self._net_successes = 0
         self._next_delay_ms: int | None = self._backoff_ms
-        """Set by an outcome, until ``advance`` supplies the time."""
+        """The delay before the next probe. An outcome sets it, and ``advance`` converts it to a time."""
         self.next_at = now
         self.advance(now)
 

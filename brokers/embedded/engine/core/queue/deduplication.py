@@ -53,7 +53,7 @@ NEVER_EXPIRES = 2**63
 MAX_EXPIRED_KEYS: Final = 8192
 """The number of keys that one ``EXPIRE_KEYS`` entry removes."""
 MIN_UNIQUE_PUBLISH_TTL_MS: Final = 60_000
-"""Replaces the lifetime of ``UNIQUE_PUBLISH_RULE`` while the keys use too much memory."""
+"""The key lifetime that replaces the one in ``UNIQUE_PUBLISH_RULE`` while the keys use too much memory."""
 
 IN_QUEUE, OWN_WINDOW = 0, 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
@@ -113,7 +113,7 @@ def exchange_scope(exchange: str) -> int:
 
 
 UNIQUE_PUBLISH_RULE: Final = DeduplicationRule(exchange_scope("amq.unique"), DEFAULT_WINDOW_KEYS, 86_400_000)
-"""Applies to the keys that a publisher's node attaches to MQTT's QoS 2 messages and wills."""
+"""The deduplication rule for the keys that a node attaches to MQTT's QoS 2 messages and wills."""
 
 
 def create_unique_key(batch_index: int, key: bytes) -> DeduplicationKey:
@@ -261,7 +261,7 @@ class DeduplicationCache:
         return False
 
     def find_expired(self, now: int) -> tuple[int, int] | None:
-        """Return the arguments with which ``expire`` would free memory at ``now`` (ms), or None."""
+        """Return the arguments for an ``expire`` call that would remove expired keys at ``now`` (ms), or None."""
         for scope, window in self._windows.items():
             is_unique = scope == UNIQUE_PUBLISH_RULE.scope
             stamp = now + UNIQUE_PUBLISH_RULE.ttl - MIN_UNIQUE_PUBLISH_TTL_MS if is_unique else now

@@ -59,7 +59,7 @@ class Dispatcher:
         self.settling = IntervalSet()
         """Positions of messages whose removal or dead-lettering is proposed but not yet committed."""
         self.check_expiry: Callable[[int, int], tuple[int, bool]] | None = None
-        """Given message positions [first, end), return where their expiry status changes, and the first status."""
+        """Given positions [first, end), return (stop, is_expired): all of [first, stop) have that status."""
         self.expired: list[Run] = []
         """Position ranges of messages that were found to be expired. The caller must remove them."""
         self.unready: UnreadyBytes | None = None
@@ -339,7 +339,7 @@ class Dispatcher:
         return self.release([subrun for run in ranges for subrun in consumer.unsettled.remove(*run)], park)
 
     def count_unseen(self, first: int, end: int) -> int:
-        """Count the messages in [first, end) that no client has returned to this leader."""
+        """Count the messages in [first, end) that no client has requeued since this leader started."""
         return end - first - sum(high - low for low, high in self._ready.seen.runs(first, end))
 
     def release(self, ranges: Iterable[Run], park: bool = False, *, seen: bool = True) -> list[Run]:

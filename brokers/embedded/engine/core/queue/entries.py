@@ -21,16 +21,16 @@ from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 
 PUBLISH, SETTLE, RETURN, WATERMARK, DEAD, RETRY, JOURNAL, MOVE, CLOSE, KEYED, DELAYED_RETURN = range(1, 12)
 LOST: Final = 0
-"""A tombstone: disk damage has destroyed the entry (see ``salvage``)."""
+"""The kind of a placeholder (tombstone) for an entry that disk damage has destroyed. See ``salvage``."""
 GATE: Final = 12
-"""See ``gate_record``."""
+"""The entry kind that stores a queue's pause and circuit breaker state. See ``gate_record``."""
 REPLICATED, GAP, BASE, PROMOTE = range(13, 17)
-"""See ``source_entries``."""
+"""The entry kinds with which a standby's queue follows the primary's. See ``source_entries``."""
 EXPIRE_KEYS: Final = 17
 COPIES: Final = 18
-"""See ``forwarding``."""
+"""The entry kind that records which target queues have stored a forwarded message. See ``forwarding``."""
 JUMP: Final = 19
-"""See ``offsets``."""
+"""The entry kind that makes stream offsets skip ahead. See ``offsets``."""
 SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT)
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
@@ -38,7 +38,7 @@ RESTORE_ORIGIN_FLAG: Final = 1 << 63
 PUBLISH_KINDS: Final = (PUBLISH, KEYED)
 """The entry kinds that publish messages."""
 BULK_KINDS: Final = (*PUBLISH_KINDS, MOVE, JOURNAL)
-"""The entry kinds that hold messages or their traces. A state can be computed from their heads alone."""
+"""The entry kinds that hold messages or traces. Applying one needs only its start (``strip_messages``)."""
 
 _STAMP_HEADER: Final = Struct(">BQI")
 _BATCH_HEADER: Final = Struct(">QQIHI")
@@ -68,7 +68,7 @@ ZERO_COPY_BYTES: Final = 1 << 20
 BATCH_OFFSET: Final = _STAMP_HEADER.size
 TABLE_OFFSET: Final = _STAMP_HEADER.size + _BATCH_HEADER.size
 RETRY_FLAG: Final = 0x0001
-"""Set in ``PublishHead.flags`` for a message that the queue has rejected before. It is not dead-lettered again."""
+"""Set in ``PublishHead.flags`` for the retry of a rejected publish, so that it is not dead-lettered twice."""
 FORWARDED_FLAG: Final = 0x0004
 """Set in ``PublishHead.flags`` if the batch has one message, which its source removes after the confirm."""
 HIGH_PRIORITY_FLAG: Final = 0x0002
@@ -96,7 +96,7 @@ class SettleOutcome(IntEnum):
 
 
 _SETTLE_OUTCOMES: Final = tuple(SettleOutcome)
-"""By value. Calling the enum takes ten times as long."""
+"""The outcomes by numeric value. A lookup here is ten times as fast as calling the enum."""
 
 Run = tuple[int, int]
 """A half-open range [first, end) of consecutive message positions (sequence numbers) in a queue."""

@@ -10,7 +10,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 
 NEVER: Final = 1 << 62
 INDEX_INTERVAL_MS: Final = 1000
-"""New messages are indexed at this interval, so most of those that are delivered at once cost nothing."""
+"""The interval at which new messages are indexed. Most messages that are delivered at once are never indexed."""
 ITEM_BYTES: Final = 56
 _POSITION_BITS: Final = 64
 
@@ -22,9 +22,9 @@ class ExpiryIndex:
         self._state, self._get_expiry = state, get_expiry
         self._cursor = self._index_at = 0
         self._heap: list[int] = []
-        """Each item is a time followed by the bits of a position."""
+        """A heap of integers: an expiry time in the high bits, and a message position in the low bits."""
         self._unchecked: list[int] = []
-        """A former heap, most of whose messages have left the queue."""
+        """The previous heap, which was replaced because most of its messages had left the queue."""
 
     @property
     def memory_bytes(self) -> int:
@@ -42,7 +42,7 @@ class ExpiryIndex:
             heappush(self._heap, expires_at << _POSITION_BITS | position)
 
     def take_expired(self, now: int, end: int) -> Iterator[int | None]:
-        """Yield the positions below ``end`` that have expired, and None after each other step."""
+        """Yield the positions below ``end`` that have expired. Yield None for each step that finds none."""
         settled = self._state.settled
         while True:
             if self._heap and self._heap[0] >> _POSITION_BITS <= now:

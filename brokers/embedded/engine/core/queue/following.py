@@ -22,7 +22,7 @@ MAX_FULL_LOG_ENTRIES: Final = 4096
 MAX_LOG_FRACTION: Final = 0.25
 """Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MAX_HOPS: Final = 2
-"""A cut follows a message through this many successive queues that were each deleted before they could be read."""
+"""Maximum number of successive queues, each deleted before it was read, through which a message is tracked."""
 
 Mark = TypeVar("Mark")
 
@@ -75,7 +75,7 @@ class QueueIdentity(NamedTuple):
 
 
 def split_entries(heads: Iterable[LogHead], data: bytes) -> Iterator[tuple[LogHead, bytes]]:
-    """Yield each head with its part of a poll's ``data``."""
+    """Yield each ``LogHead`` with the bytes of its log entries from a poll's ``data``."""
     offset = 0
     for head in heads:
         yield head, data[offset : offset + head.size]
@@ -83,7 +83,7 @@ def split_entries(heads: Iterable[LogHead], data: bytes) -> Iterator[tuple[LogHe
 
 
 class Cuts(Generic[Mark]):
-    """Finds the latest poll that all queues have reached. A *mark* is what the reader knew when a poll started.
+    """Finds *cuts*: polls whose entries were copied for all queues. A *mark* is the reader's state at a poll.
 
     The queues need not reach their ends in the same round, or a steady flow of new queues would prevent every cut.
     """
@@ -97,7 +97,7 @@ class Cuts(Generic[Mark]):
         self._floor = self._changed_in = self._candidate_found_in = 0
 
     def require_later_poll(self, number: int) -> None:
-        """Allow no cut up to poll ``number``, because the copy has changed in a way that only later ones cover."""
+        """Allow no cut (consistent point) up to poll ``number``: only later polls cover a change of the copy."""
         self._floor = number
         self._candidates.clear()
 
@@ -111,7 +111,7 @@ class Cuts(Generic[Mark]):
         return 0 if poll is None else poll[0]
 
     def advance(self, number: int, mark: Mark, lagging: Iterable[int]) -> Mark | None:
-        """Record the poll ``number``, which the ``lagging`` queues have not reached. Return a new cut, if any."""
+        """Record poll ``number``, which the ``lagging`` queues have not reached. Return a new consistent point."""
         self._lagging = {group: self._lagging.get(group, self._previous) for group in lagging}
         reached = self._previous = number, mark
         for poll in self._lagging.values():

@@ -23,7 +23,7 @@ RUN_BYTES: Final = 80
 
 
 class CopiesStored(NamedTuple):
-    """The queue ``group`` has stored the messages ``runs``, which other targets still lack."""
+    """A record that the target queue ``group`` has stored the messages ``runs``, but other targets have not."""
 
     group: int
     runs: list[Run]
@@ -74,7 +74,7 @@ class BlockedTarget:
     """The number of messages that may be retried once ``retry_at`` has passed."""
     was_reported: bool = False
     _start: int = 0
-    """Retries begin at this position. It is above 0 while they pass over messages that were rejected."""
+    """The position at which retries begin. It is above 0 while retries skip messages that were rejected."""
     _next_start: int = 0
 
     def find_next(self, now: int) -> int | None:
@@ -94,7 +94,7 @@ class BlockedTarget:
     def on_rejected(self, position: int, now: int, *, may_accept_others: bool = False) -> None:
         self.waiting.add(position, position + 1)
         if now < self.retry_at:
-            return  # It was sent before the current delay began.
+            return  # The message was sent before the current delay began.
         if may_accept_others and self.delay == MAX_RETRY_DELAY_MS and not self._start:
             # The queue may never accept this message, so the others take turns at being retried after it.
             self._start, self.credit = max(self._next_start, position + 1), 1
@@ -108,7 +108,7 @@ class BlockedTarget:
 
 
 class Forwarding:
-    """A leader's view of the replicated ``copies``, including those that it has yet to commit, and its retries."""
+    """A leader's record of which target queues have stored each forwarded message, and of the retries."""
 
     def __init__(self, copies: StoredCopies) -> None:
         self._committed = copies

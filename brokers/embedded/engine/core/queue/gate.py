@@ -57,7 +57,7 @@ class Gate:
     # -- operator actions -----------------------------------------------------------------------------
 
     def pause(self, now: int, by: str, reason: str, until: int | None, resume_rate: float | None) -> None:
-        """Stop deliveries, replacing the terms of an earlier pause. ``resume_rate`` applies after ``until``."""
+        """Stop deliveries, and replace any earlier pause. ``resume_rate`` limits deliveries after ``until``."""
         record = self.record
         self._set_record(
             record._replace(
@@ -104,7 +104,7 @@ class Gate:
 
     @property
     def paused(self) -> Literal["operator", "argument", "policy"] | None:
-        """The source of the pause, or None. A policy comes first, because an operator cannot lift it."""
+        """What has paused the queue, or None. A policy takes precedence, because an operator cannot override it."""
         if self.rules.is_paused:
             return "policy"
         if self.record.paused_at is not None:
@@ -214,7 +214,7 @@ class Gate:
         return not self.paused and (self.record.resume_rate is not None or self.probes is not None)
 
     def finish(self, *, has_backlog: bool, has_demand: bool, delayed_count: int, blocked_count: int) -> None:
-        """After delivering, schedule the next attempt, or end a resume rate or open breaker without a backlog.
+        """Schedule the next delivery. If the backlog is empty, end the resume rate limit and close the breaker.
 
         Args:
             has_backlog: True if messages are still ready.

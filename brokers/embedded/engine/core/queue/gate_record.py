@@ -21,7 +21,7 @@ class GateRecord(NamedTuple):
     paused_by: str = ""
     pause_reason: str = ""
     was_resumed: bool = False
-    """True once an operator has taken control of the pause, after which ``x-delivery-paused`` has no effect."""
+    """True once an operator has paused or resumed the queue. ``x-delivery-paused`` then has no effect."""
     paused_by_rule_at: int | None = None
     """Set while the argument or a policy pauses the queue."""
     resume_rate: float | None = None

@@ -12,18 +12,18 @@ from operator import itemgetter
 from typing import Final
 
 MAX_JUMPS: Final = 128
-"""The messages before the oldest remembered jump have their positions as offsets again."""
+"""Maximum number of stored offset jumps. Before the oldest one, a message's offset equals its position."""
 MIN_JUMP_OFFSET: Final = 1 << 48
-"""Only a jump leads to such an offset."""
+"""The lowest offset after a jump. Ordinary publishing never reaches it."""
 MAX_LOST_OFFSETS: Final = 1_000_000
-"""An offset further beyond the end of a history may follow a jump that this queue never had, a second later."""
+"""An offset more than this far past the end may come from a jump that only the other site has made."""
 
 Jumps = list[tuple[int, int]]
-"""The position and the offset of the first message after each jump, ascending."""
+"""The gaps in a stream's offsets (*jumps*): the position and offset of the first message after each."""
 
 
 def add_jump(jumps: Jumps, position: int, stamp: int) -> Jumps:
-    """Return ``jumps`` with one more at the next ``position``. ``stamp`` is the time in Unix ms."""
+    """Return ``jumps`` plus a new offset gap before the message at ``position``. ``stamp`` is in Unix ms."""
     return [*jumps[1 - MAX_JUMPS :], (position, max(1000 * stamp, to_offset(jumps, position)))]
 
 

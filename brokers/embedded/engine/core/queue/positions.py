@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 RUN_BYTES: Final = 40
-"""The memory of one group of similar publish entries in a ``PositionIndex``."""
+"""The memory in bytes of one item of a ``PositionIndex``, which covers consecutive similar entries."""
 
 
 class Location(NamedTuple):

@@ -77,7 +77,7 @@ class RetentionMarks:
         return self.oldest_within(max_bytes, max_age, now)
 
     def oldest_within(self, max_bytes: int, max_age: int, now: int) -> int:
-        """Return the first position to retain, like ``keep_from``, but always keep those since the last sample."""
+        """Return the first position to retain like ``keep_from``, but keep all messages since the last sample."""
         by_size = bisect_right(self._marks, self.total - max_bytes, key=lambda mark: mark.size)
         by_age = bisect_right(self._marks, now - max_age, key=lambda mark: mark.stamp)
         offset = max(by_size, by_age, 1) - 1

@@ -1,4 +1,4 @@
-"""Continue a queue whose log has entries without an intact copy.
+"""Recovers the intact messages of a queue whose log has lost entries on all replicas (a *salvage*).
 
 A *placeholder* lets a replica apply such an entry. A *tombstone* replaces one that holds only history. *Salvage*
 gives up the unsettled messages in it, and copies all others to a new log.

@@ -62,16 +62,16 @@ class GateRules:
     """The settings of a queue's dispatch gate (see ``gate``)."""
 
     starts_paused: bool = False
-    """Set by the argument. An argument cannot be changed, so an operator can lift this pause."""
+    """True if the queue argument pauses the queue at first. Arguments cannot change, so an operator can resume."""
     is_paused: bool = False
-    """Set by a policy."""
+    """True if a policy pauses the queue."""
     rate: float | None = None
     """Messages per second."""
     breaker: BreakerRules | None = None
 
 
 NO_GATE_RULES = GateRules()
-"""The only instance without any rule, so that the delivery path can test for it by identity."""
+"""The only ``GateRules`` instance without any rule, so that the delivery path can check for it with ``is``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,26 +105,26 @@ class QueueSettings:
     """True if a higher-priority consumer takes over from the single active consumer."""
     retention_bytes: int = DEFAULT_RETENTION_BYTES
     retention: int = DEFAULT_RETENTION_MS
-    """How long settled messages stay readable for replay and offset reads.
+    """The time for which settled messages stay readable for replay and offset reads.
 
     In a stream, retention applies to all messages.
     """
     stream: bool = False
     consumer_timeout: int | None = None
-    """How long a consumer may leave a message unacked. None uses the node's setting."""
+    """The time that a consumer may leave a message unacked. None uses the node's setting."""
     deduplication: DeduplicationRule | None = None
     gate: GateRules = NO_GATE_RULES
     group_header: str | None = None
     """The header whose value is a message's group. A group has at most one unacked message, in queue order."""
     recipient_index: Callable[..., RecipientIndex] | None = None
-    """Creates the leader's index if each message has a recipient. The index enforces the next six settings."""
+    """Creates the leader's index of MQTT recipients, if any. The index enforces the next six settings."""
     max_recipient_length: int = UNLIMITED
     max_recipient_bytes: int = UNLIMITED
     max_user_length: int = UNLIMITED
     max_user_bytes: int = UNLIMITED
-    """The limit of a user's sessions together, or of the retained messages that it has published."""
+    """Max bytes in all MQTT sessions of one user, or in the retained messages that the user has published."""
     max_session_memory: int | None = None
-    """Set if the sessions end with their connections. One whose backlog exceeds these bytes is ended."""
+    """For sessions that end with their connections: the backlog in bytes above which a session is ended."""
     is_last_value: bool = False
     """True if the recipient is the routing key, and only its latest message is kept."""
     expires_messages: bool = True

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 TERM_START: Final = b""
 """The payload that stands for a leader's first entry within a ``REPLICATED`` entry."""
 MAX_DEFERRED_BATCHES: Final = 8
-"""While no round completes, further settlements are merged into the last batch, which only delays them."""
+"""Maximum number of batches of deferred settlements. Further ones are merged into the last batch."""
 
 _CURSOR: Final = Struct(">BQQQI")
 _BOUNDS: Final = Struct(">QQ")
@@ -49,7 +49,7 @@ class Cursor(NamedTuple):
 
 
 COPYING: Final = Cursor(0, 0, 0, 0)
-"""The cursor of a queue whose base snapshot is incomplete. No queue has this group."""
+"""The ``Cursor`` value of a standby's queue while its base snapshot is being copied. Its group is unused."""
 
 
 class Promotion(NamedTuple):
@@ -102,7 +102,7 @@ class Replicated(NamedTuple):
 
 
 def defer(batches: list[DeferredSettlements], index: int, runs: Iterable[Run], body_bytes: int) -> None:
-    """Add a settlement that waits for the source's ``index`` to ``batches``."""
+    """Add to ``batches`` a settlement that is deferred until the primary's log ``index`` is released."""
     if not batches or (batches[-1].index != index and len(batches) < MAX_DEFERRED_BATCHES):
         batches.append(DeferredSettlements(index))
     batch = batches[-1]

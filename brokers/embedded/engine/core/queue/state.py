@@ -63,7 +63,7 @@ _BASE_ATTRIBUTES: Final = (
     *("retries", "published", "settled_total", "priorities", "keys", "term_starts", "is_new_term"),
     "jumps",
 )
-"""The state that a standby takes from a base snapshot. The rest follows from the messages in its own log."""
+"""The attributes that a standby copies from a base snapshot. It computes the others from its own log."""
 
 
 class Enqueued(NamedTuple):
@@ -217,10 +217,10 @@ class QueueState:
         """The message group of each message, if the queue has a group header. Not replicated."""
         self.term_starts: list[TermStart] = []
         self.is_new_term = True
-        """True until the current term has a message. A standby follows the terms of its source."""
+        """True until a message is published in the current term. A standby uses the primary's terms."""
         self.jumps: offsets.Jumps = []
         self.is_jump_due = False
-        """True from a forced promotion until its ``JUMP`` entry, which is separate so that a standby applies it."""
+        """True from a forced promotion until the ``JUMP`` entry, which makes the stream offsets skip ahead."""
         self.source: Cursor | None = None
         """On a standby, how far the queue has applied the log of its source. See ``source_entries``."""
         self.deferred: list[DeferredSettlements] = []
@@ -549,7 +549,7 @@ class QueueState:
     def _mark_dying(self, positions: list[int], death: Death) -> None:
         for position in positions:
             self.dying[position] = death
-            if self.copies.by_group:  # They are copies of a redrive, not of this dead letter.
+            if self.copies.by_group:  # These copies are from a redrive, not from this dead letter.
                 self.copies.remove(position, position + 1)
             self.keys.release(position, position + 1)
 

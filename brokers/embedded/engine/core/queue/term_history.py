@@ -57,7 +57,7 @@ class TermHistory(NamedTuple):
         return cls([TermStart(*numbers[at : at + 3]) for at in range(0, len(numbers), 3)], end)
 
     def continues(self, earlier: TermHistory) -> bool:
-        """Return whether this queue has had all messages of ``earlier``, which may list only its last term."""
+        """Return whether this history includes all messages of ``earlier``, which may list only its last term."""
         return not earlier.starts or self.shared_end(earlier) >= earlier.end
 
     def _term_ends(self) -> dict[TermStart, int]:

@@ -22,7 +22,7 @@ MAX_ENTRIES_PER_ITERATION = 64
 MAX_MOVED_ENTRIES = 16_384
 """The location of each log entry that compaction has rewritten is kept in memory, so their number is limited."""
 RECIPIENT_ENTRIES_FACTOR = 4
-"""Raises that limit for MQTT's queues, where the old messages of many sessions or topics are the normal case."""
+"""Multiplies ``MAX_MOVED_ENTRIES`` for MQTT's queues, which normally hold many old messages."""
 
 
 class LogCompactor:

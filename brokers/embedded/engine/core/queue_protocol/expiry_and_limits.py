@@ -95,9 +95,9 @@ class ExpiryAndLimits:
         self.may_exceed_limit = False
         """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
         self.is_over_share = False
-        """Set by the node while a replica uses too much memory. It must then run the leader."""
+        """True while a replica exceeds its share of the memory. The node sets it, and must then run the leader."""
         self.forgets_keys = False
-        """Set by a purge, which also removes the unexpired deduplication keys if they use too much memory."""
+        """True after a purge. Unexpired deduplication keys are then removed too, if they use too much memory."""
         self.revoked: list[ConsumerState] = []
         """The consumers that ``RecipientIndex.enforce_limits`` has ended, which the leader must notify."""
         self.discards: dict[str, int] = {}
@@ -240,20 +240,20 @@ class ExpiryAndLimits:
 
     @property
     def skips_counts(self) -> bool:
-        """True if there is no memory for delivery counts, and only a header depends on them."""
+        """True if delivery counts are not recorded: memory is low, and only a message header depends on them."""
         settings = self.settings
         return self.is_over_share and settings.delivery_limit is None and settings.delayed_retry is None
 
     @property
     def holds_first_deliveries(self) -> bool:
-        """True if the messages that wait for a retry use too much memory, so no further ones may fail.
+        """True if new deliveries are paused, because the messages that wait for a retry use too much memory.
 
         Retries that are due do not count, because a new message with a higher priority can be ahead of them.
         """
         return self.is_over_share and self._dispatcher.parked.size > MIN_HELD_RETRIES
 
     def take_key_entry(self, now: int) -> bytes | None:
-        """Return an entry that frees deduplication keys. Otherwise only publishes do, which are held back now."""
+        """Return a log entry that expires deduplication keys, for use while no publishes arrive to expire them."""
         expired = self._state.keys.find_expired(NEVER_EXPIRES if self.forgets_keys else now)
         self.forgets_keys &= expired is not None
         return None if expired is None else entries.encode_expire_keys(*expired)
@@ -440,7 +440,7 @@ class ExpiryAndLimits:
         index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self._get_expiry_time)
         for position in index.take_expired(self._now, min(recipients.cursor, self._first_unoffered)):
             if position is not None and position in dispatcher.held:
-                index.add(position, self._now + INDEX_INTERVAL_MS)  # It may be requeued.
+                index.add(position, self._now + INDEX_INTERVAL_MS)  # The message may be requeued.
             elif position is not None:
                 dispatcher.expired += dispatcher.settle(None, [(position, position + 1)])
                 recipients.remove(position)
@@ -607,7 +607,7 @@ class ExpiryAndLimits:
         return self.settings.dead_letter_exchange is not None and self._now >= resume_at
 
     def wait_for_forwarder(self, delay_ms: int, unsent_position: int | None = None) -> None:
-        """Pause stored dead letters for ``delay_ms``, or until one is answered. ``unsent_position`` goes first."""
+        """Pause dead-lettering for ``delay_ms``, or until the next confirm. Then send ``unsent_position`` first."""
         self._forwarder_full_until = self._now + delay_ms
         self.due = min(self.due, self._forwarder_full_until)
         if unsent_position is not None and not self.forwarding.is_waiting(unsent_position):
@@ -639,7 +639,7 @@ class ExpiryAndLimits:
 
     @property
     def holds_unroutable(self) -> bool:
-        """True if the next deferred dead letter matched no queue. Checking all would be unbounded work."""
+        """True if the next deferred dead letter was unroutable. Only that one is checked, to bound the work."""
         if not self._deferred_dead_letters:
             return False
         _, position, _, version = self._deferred_dead_letters[0]
@@ -650,7 +650,7 @@ class ExpiryAndLimits:
         return self.get_topology_generation() + self._settings_generation
 
     def retry_forwarding(self, at: int) -> None:
-        """Set ``retry_forwarding_at``, which the forwarder does after each attempt and each answer."""
+        """Set ``retry_forwarding_at``. The forwarder calls this after each attempt, confirm and rejection."""
         self.retry_forwarding_at = at
         if at > self._now:
             self.due = min(self.due, at)

@@ -57,7 +57,7 @@ class LeadershipCheck:
         self.is_requested = False
         """True while a delivery or a request waits for leadership to be confirmed."""
         self._confirmed_count = 0
-        """The highest ``MultiRaft.suspicion_count`` for which leadership is confirmed."""
+        """The highest ``MultiRaft.suspicion_count`` (events that may depose a leader) with confirmed leadership."""
         self._proposed = (0, 0)
         """``(log index, suspicion count)`` of the first entry proposed since the last pause or lost peer."""
 
@@ -88,7 +88,7 @@ class LeadershipCheck:
 MAX_INLINE_RUNS: Final = 16
 """A request with more position ranges than this is queued, and processed over several event loop iterations."""
 OVER_SHARE_EXCESS_BYTES: Final = 1 << 20
-"""A transient session queue that is over its share of the memory is compacted if its log has this excess."""
+"""Unneeded log bytes that trigger compaction of a transient MQTT queue which exceeds its memory share."""
 
 _TYPES_WITH_RUNS: Final = {m.Settle, m.Attach, m.Held}
 

@@ -1,4 +1,4 @@
-"""Messages between a queue's leader and its proxy (proxy) on each node that serves its clients.
+"""Messages between a queue's leader and its proxy on each node that serves its clients.
 
 Between nodes they travel in order over the peer connection. Within a node they are passed without encoding.
 

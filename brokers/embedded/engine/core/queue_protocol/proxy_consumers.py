@@ -33,7 +33,7 @@ WINDOW_MESSAGES: Final = 1024
 
 MIN_WINDOW_BYTES: Final = 16 << 10
 WINDOW_ROOM_DIVISOR: Final = 8
-"""The windows of a virtual host's consumers together take about this part of its remaining memory."""
+"""The consumers of a virtual host together may have about 1/N of its remaining memory in transit."""
 
 MAX_TRANSLATED_BYTES: Final = 128 << 10
 """A larger delivery to an MQTT or STOMP client is split, because their front ends decode all headers."""

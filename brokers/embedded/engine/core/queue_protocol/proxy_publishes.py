@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 MAX_BATCH_BYTES = 512 * 1024
 MAX_BATCH_MESSAGES = 4096
-"""A batch is closed when it reaches either limit."""
+"""The max message count of a publish batch. Reaching it or ``MAX_BATCH_BYTES`` closes the batch."""
 MIN_SHARED_MESSAGE_BYTES: Final = 256
-"""A waiting batch of larger messages is encoded only when it is sent, so that a fan-out shares them."""
+"""Batches of larger messages are encoded only when sent, so that the queues of a fan-out share the bodies."""
 FLAGS_OFFSET: Final = 12
 """The offset of the first octet of property flags in a content header."""
 EXPIRATION_FLAG: Final = EXPIRATION >> 8
@@ -62,7 +62,7 @@ class Batch:
         self.is_sent = False
         self.publish: m.Publish | None = None
         self.encode: Callable[[int], m.Publish] | None = None
-        """Returns ``publish`` for a serial, if that is not encoded yet."""
+        """Returns the ``Publish`` message for a batch number. Set if ``publish`` is not encoded yet."""
 
 
 class PublishBacklog:
@@ -172,7 +172,7 @@ class ProxyPublishes:
         letters.
         """
         self.has_internal_copies = False
-        """True if one of those messages also goes to another queue."""
+        """True if one of the unsent internal messages also goes to another queue."""
         self.ends: list[int] = []
         """The end offset of each message in the current batch."""
         self._parts: list[bytes | memoryview] = []
@@ -269,7 +269,7 @@ class ProxyPublishes:
         self._keys.append(create_unique_key(len(self.ends), key))
 
     def count_held(self, size: int) -> None:
-        """Apply back-pressure for ``size`` more bytes that are not committed."""
+        """Count ``size`` more uncommitted bytes toward the publishers' back-pressure."""
         backlog = self.backlog
         backlog.size += size
         self.backlog_bytes += size

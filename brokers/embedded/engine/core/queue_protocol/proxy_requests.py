@@ -1,4 +1,4 @@
-"""The part of a proxy that asks the leader to count, purge or close its queue."""
+"""The part of a queue proxy that asks the leader to count, purge or close the queue."""
 
 from __future__ import annotations
 

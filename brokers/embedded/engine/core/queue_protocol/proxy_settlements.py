@@ -1,4 +1,4 @@
-"""The settling part of a proxy: acks, rejections and requeues on their way to the leader."""
+"""The part of a queue proxy that sends acks, rejections and requeues to the queue's leader."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ class Publishes:
         self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self.is_held: Callable[[], bool] = bool
-        """Returns whether the site may have been replaced (see ``site_guard``), so that confirms must wait."""
+        """Returns whether confirms must wait, because the standby site may have taken over (see ``site_guard``)."""
         self._accepted_serials = dict(state.origins)
         self._origin_nodes: dict[int, int] = {}
         self.batches: deque[bytes] = deque()

@@ -22,9 +22,9 @@ from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 from brokers.embedded.engine.core.queue_protocol.settlements import MAX_RUNS_PER_ENTRY, Settlements
 
 CLOSE_GRACE_MS: Final = 3000
-"""How long an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
+"""The time that an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
 PREPARE_TTL_MS: Final = 5000
-"""How long a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
+"""The time that a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
 NO_NODE: Final = 0
 
 

@@ -174,7 +174,7 @@ class Coalescer:
         return iter(sorted([*self._done, *rest], key=lambda item: item[1]))
 
     def journal(self, now: int, previous: int) -> Journal:
-        """Build a delivery journal entry with timestamp ``now``, proxied to the one at log index ``previous``."""
+        """Build a delivery journal entry with timestamp ``now``, linked to the one at log index ``previous``."""
         receivers: dict[Receiver, int] = {}
         records = []
         for (event, receiver), at, first, count, stride in self.items():

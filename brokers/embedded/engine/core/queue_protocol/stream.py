@@ -253,7 +253,7 @@ class StreamReaders:
             and not (pieces and is_out_of_time())
         ):
             first, end = reader.position, state.next_position
-            if self._limits.settings.stream:  # Its only settled messages are dropped duplicates.
+            if self._limits.settings.stream:  # A stream's only settled messages are dropped duplicates.
                 first, end = state.settled.next_gap(first, end)
                 if first >= end:
                     reader.position = state.next_position

@@ -522,7 +522,7 @@ class Group:
         return progress.state is _REPLICATE and self._has_quorum_without(progress)
 
     def _has_quorum_without(self, progress: Progress) -> bool:
-        """Return whether a follower is spare: this node and healthy, higher-ranked followers form a quorum."""
+        """Return whether a quorum exists without this follower, from this node and healthy, higher-ranked ones."""
         voters, rank = self.membership.voters, progress.peer.rank
         count = int(self.context.me in voters)
         for other in self.progress.values():
@@ -1542,7 +1542,7 @@ class Group:
         """Apply the term rules (5.1) to a message of another term. Return whether to process it further."""
         if message.term > self.term:
             if isinstance(message, PreVoteResponse) and message.granted:
-                return True  # It carries the term that we requested, not the sender's.
+                return True  # The response carries the term that we requested, not the sender's.
             if (
                 isinstance(message, RequestVote)
                 and not message.force

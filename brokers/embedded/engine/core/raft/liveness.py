@@ -37,7 +37,7 @@ _DELAY_DECAY: Final = 0.9998
 _MAX_TICK_DELAY_FRACTION = 0.1
 """A node uses the short timeout only while its remembered tick delay is below this fraction of that timeout."""
 _MAX_ACK_INTERVAL_FRACTION = 0.5
-"""The same limit for ``Peer.ack_interval``. It is below ``_LEASE_FRACTION``, so that short leases do not lapse."""
+"""Like ``_MAX_TICK_DELAY_FRACTION``, for ``Peer.ack_interval``. It must be below ``_LEASE_FRACTION``."""
 
 
 class Liveness:

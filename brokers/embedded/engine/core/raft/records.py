@@ -39,7 +39,7 @@ class HardState(NamedTuple):
     term: int
     vote: int
     required_index: int = 0
-    """How far the member has to catch up before it campaigns; see ``Group.required_index``."""
+    """The log index that the member must reach before it campaigns; see ``Group.required_index``."""
 
 
 class Snapshot(NamedTuple):

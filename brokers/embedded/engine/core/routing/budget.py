@@ -9,7 +9,7 @@ from __future__ import annotations
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 
 MAX_STEPS = 250_000
-"""Steps for routing one message.
+"""Maximum work steps for routing one message.
 
 A step is one trie node, one destination or one comparison. The limit leaves room for a message that reaches every
 queue of the largest cluster.

@@ -24,7 +24,7 @@ class ModulusHashTable:
 
     def __init__(self) -> None:
         self._bindings: list[BindingKey] = []
-        """Sorted, so that the choice does not depend on the order in which the bindings were added or restored."""
+        """The bindings, sorted so that the choice does not depend on the order in which they were added."""
 
     def add(self, binding: Binding) -> None:
         insort(self._bindings, binding.key)

@@ -124,7 +124,7 @@ def _parse_head(text: str) -> Frame:
         name, colon, value = line.partition(":")
         if not colon:
             raise frame_error(f"a header of a {command[:40]!r} frame has no colon")
-        if "\\" in line and command != "CONNECT":  # It precedes the choice of a version that has escapes.
+        if "\\" in line and command != "CONNECT":  # CONNECT precedes the version that enables escapes.
             name, value = _ESCAPE_SEQUENCE.sub(_unescape, name), _ESCAPE_SEQUENCE.sub(_unescape, value)
         headers.setdefault(name, value)
     return Frame(command, headers)

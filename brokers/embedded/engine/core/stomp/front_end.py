@@ -106,7 +106,7 @@ class _Transaction:
 
 
 class StompFrontEnd:
-    """Implements ``translation.FrontEnd``."""
+    """The STOMP state machine of one client. Implements ``translation.FrontEnd``."""
 
     def __init__(self, settings: StompSettings, connection: TranslatedConnection) -> None:
         self._settings = settings
@@ -117,14 +117,14 @@ class StompFrontEnd:
         self._frame: Frame | None = None
         """The frame of the running handler."""
         self._set_aside: list[tuple[Frame, int]] = []
-        """The blocked SEND frames with their sizes. The connection has set one byte aside for each."""
+        """The blocked SEND frames with their sizes. Each has one placeholder byte in the connection's input."""
         self._resumed: list[tuple[Frame, int]] = []
         """The postponed frames whose bytes are in the input again, in reverse order."""
         self._version = self._session = self._login = self._vhost = ""
         self._send_interval_s = self._receive_interval_s = 0.0
         self._confirms = OrderedConfirms()
         self._subscriptions: dict[str, _Subscription] = {}
-        """By consumer tag."""
+        """The subscriptions by consumer tag."""
         self._cumulative_tags: dict[Consumer, deque[int]] = {}
         """The unacked delivery tags of subscriptions with ``ack:client``. They outlive an UNSUBSCRIBE."""
         self._declared_queues: set[str] = set()

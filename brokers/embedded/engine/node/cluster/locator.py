@@ -243,7 +243,7 @@ class PeerLocator(Api):
             )
 
     def _warn(self, node: NodeConfig, host: str, reason: str) -> None:
-        """Log why a move is refused, once, although it is announced repeatedly."""
+        """Log why a node's change of host is refused. Log it once, although the node announces it repeatedly."""
         message = f"refusing the move of {node.name} to {host}: {reason}"
         if self._last_warnings.get(node.id) != message:
             self._last_warnings[node.id] = message

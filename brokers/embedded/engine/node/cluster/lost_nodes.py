@@ -99,13 +99,13 @@ class LostNodes:
                 self._absent_since.pop(other.id, None)
                 self._lost.discard(other.id)
             elif not has_lease:
-                self._absent_since[other.id] = now  # It may be this node that is cut off.
+                self._absent_since[other.id] = now  # This node may be the one that is cut off.
             elif now - self._absent_since.setdefault(other.id, now) >= self._timeout_for(other.id):
                 self._declare_lost(other)
 
     def _timeout_for(self, node: int) -> float:
         if node in self._peers.stopped or node in self._lease.released:
-            return 0.0  # Its process has ended.
+            return 0.0  # The node's process has ended.
         return self._isolation.timeout_s + ISOLATION_MARGIN_S
 
     def _declare_lost(self, other: NodeInfo) -> None:

@@ -9,7 +9,7 @@ from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.layers import ClusterComponents
 
 CLOCK_BYTES = 8
-"""Size of the clock reading in front of a ``COMMAND`` frame."""
+"""Size in bytes of the timestamp at the start of a ``COMMAND`` frame."""
 
 
 class MetadataForwarder:

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 RESEND_INTERVAL_S = 1.0
 """An unanswered command is resent at this interval, because its leader may have been deposed."""
 MAX_IN_FLIGHT = 64
-"""For each virtual host, so that its backlog waits on this node and not in the log, ahead of all others."""
+"""Maximum metadata commands in flight per virtual host, so that one virtual host cannot delay all others."""
 
 ResultCallback = Callable[[Result], None]
 
@@ -40,7 +40,7 @@ class PendingCommand:
     command: Command
     on_applied: ResultCallback
     lane: str
-    """The command's virtual host, or else its operation."""
+    """The key that keeps commands in order: the command's virtual host, or else its operation."""
     performed_by: str
     serial: int = 0
     payload: bytes = b""
@@ -189,6 +189,6 @@ class MetadataService:
             self._on_own_change(proposal, result)
         if proposal.serial in self._pending:
             self._on_applied(self._pending[proposal.serial], result)
-        elif result.value == budget.UNFINISHED and not result.is_duplicate:  # It was withdrawn too late.
+        elif result.value == budget.UNFINISHED and not result.is_duplicate:  # Withdrawn too late.
             self.submit(proposal.command, _ignore, self._now, proposal.performed_by)
         return None

@@ -20,7 +20,7 @@ Resource = Literal["memory", "disk", "max-bytes"]
 
 
 class SharesReport(msgspec.Struct):
-    """The part of a node's accounts that concerns the publishers of all nodes."""
+    """The resource usage that a node reports to its peers, so that all nodes restrict the same publishers."""
 
     queues: dict[int, Resource] = {}
     """The replicas that are over their share, by Raft group ID."""
@@ -42,7 +42,7 @@ class StatisticsReport(msgspec.Struct):
 
 
 class Notice(msgspec.Struct, omit_defaults=True):
-    """One field is set. A new kind of notice is a new field."""
+    """A one-way message between nodes. Exactly one field is set, and each kind of notice has its own field."""
 
     SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
 

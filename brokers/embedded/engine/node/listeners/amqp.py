@@ -58,10 +58,10 @@ LINGER_TIMEOUT_S = 3.0
 
 MAX_CONNECTIONS = 25_000
 MAX_HANDSHAKES_PER_ADDRESS = 4096
-"""High enough for the clients behind one NAT or proxy to reconnect all at once."""
+"""Maximum unfinished handshakes per IP address. It lets the clients behind a NAT all reconnect at once."""
 MAX_UNAUTHENTICATED_BYTES = 64 << 10
 MAX_PIPELINED_BYTES = 1 << 20
-"""The limit while a login waits. MQTT and STOMP clients may publish before it is answered."""
+"""Max input bytes buffered during a login. MQTT and STOMP clients may publish before the login is answered."""
 HEARTBEAT_CHECK_INTERVAL_S = 0.5
 """Half of the shortest heartbeat timeout that a client can negotiate."""
 MAX_CHECKS_PER_TICK = 500
@@ -69,7 +69,7 @@ MAX_CHECKS_PER_TICK = 500
 SHORT_HEARTBEAT_S = 10
 """Connections with a shorter heartbeat do not wait for the checks of the others, which can lag by seconds."""
 DEVICE_CHECK_INTERVAL_S = 2.5
-"""For MQTT clients with a long heartbeat, which are numerous and idle. ``Connection.now`` lags by this much."""
+"""The check interval for MQTT clients with a long heartbeat. ``Connection.now`` lags by up to this time."""
 
 _log = logging.getLogger(__name__)
 _read_buffer = memoryview(bytearray(READ_BYTES_RANGE[1]))
@@ -202,7 +202,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             self._pause_if_behind()
 
     def _pause_if_behind(self) -> None:
-        """Stop reading at once if input waits. The event loop reads a socket many times before the next flush."""
+        """Stop reading at once if input is waiting to be processed. The loop may read many times before a flush."""
         if self.connection.is_paused or self._has_undecoded_input:
             self._set_reading(False)
 
@@ -266,7 +266,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             consumer
             for channel in self.connection.channels.values()
             for consumer in channel.consumers.values()
-            if hasattr(consumer, "queue")  # It has none until its permission has been checked.
+            if hasattr(consumer, "queue")  # Unset until the consumer's permission has been checked.
         )
         for group in {getattr(consumer.queue, "group", -1) for consumer in consumers}:
             proxy = self._queues.proxies.get(group)
@@ -324,7 +324,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             if was_closed:
                 self._half_close(transport)
             else:
-                self._wake()  # It was just evicted, and the reason is not written yet.
+                self._wake()  # The client was just evicted, and the reason is not written yet.
             return
         is_input_waiting = connection.is_paused or self._has_undecoded_input
         if self._is_reading_paused or self._is_writing_paused or self._backlog or is_input_waiting:

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 DECISION_TTL_S: Final = 60.0
 """The time for which a connection reuses a permission."""
 ROUTE_TTL_S: Final = 15.0
-"""A cached route is not checked, so it can outlast its permission by this time."""
+"""The time for which a route is cached without a permission check, even if the permission is revoked."""
 HTTP_LOGIN_TIMEOUT_S: Final = 8.0
-"""For all waiting and requests of a login, so that the next backend is tried within the handshake's 10 s."""
+"""The total timeout of an HTTP login. It leaves time for the next backend within the handshake's 10 s."""
 TOKEN_TIMEOUT_S: Final = 10.0
 LEASE_POLL_INTERVAL_S: Final = 0.1
 
@@ -68,7 +68,7 @@ class AuthChain:
         self.backends = backends
         self.http = http
         self.decisions: ExpiringCache[bool] = ExpiringCache(DECISION_TTL_S)
-        """Shared by all logins, so that their number does not multiply the memory."""
+        """The cached permission decisions. All logins share them, which bounds the memory."""
         self._broker = broker
         self._logins = broker.logins
         self._metadata = metadata
@@ -230,7 +230,7 @@ class AuthChain:
 
 
 class HttpPermissions:
-    """Implements ``accounts.RemotePermissions``.
+    """The HTTP backend's permission decisions for one login. Implements ``accounts.RemotePermissions``.
 
     A refusal is retained only until no operation is waiting, so the next attempt asks the backend again.
     """

@@ -44,7 +44,7 @@ RESTRICTED_ABANDONED_AFTER_S = 30.0
 """Beyond that half, all publishers of the virtual host wait if one of its restricted queues has accepted messages
 within this time. Otherwise, publishes to these queues are rejected, so that its other queues keep working."""
 RESTRICTED_NOTIFY_AFTER_S = 0.5
-"""A restricted queue whose consumers keep up accepts messages again sooner, and only slows its publishers down."""
+"""Publishers receive ``connection.blocked`` only when a queue has refused their messages for this long."""
 
 
 @dataclass(slots=True)
@@ -153,7 +153,7 @@ class QueueBackpressure:
         return f"{self._directory.queue_name(proxy.group)} has no leader"
 
     def _exempt_stalled(self) -> Counter[VhostBacklog]:
-        """Take the stalled proxies out of their virtual hosts' backlogs, and return their bytes."""
+        """Exclude the bytes for stalled queues from their virtual hosts' backlogs, and return those bytes."""
         for backlog in self._queues.publish_backlog.vhosts.values():
             backlog.exempt_bytes = backlog.exempt_sent_bytes = 0
         self._leaderless_bytes = 0

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 
 MAX_PROMPT_RELEASES = 1000
-"""A closed connection's channels with more consumers than this may be released in later time slices."""
+"""The channels of a closed connection are released at once if they have at most this many consumers."""
 
 CAPABILITIES = {
     "publisher_confirms": True,
@@ -235,7 +235,7 @@ class NodeBroker:
         self.token_logins.update(connection, secret, on_checked)
 
     def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
-        if connection.is_released:  # It was closed while it waited for the HTTP backend.
+        if connection.is_released:  # The connection closed while it waited for the HTTP backend.
             done(errors.connection_forced(connection.reason))
             return
         try:

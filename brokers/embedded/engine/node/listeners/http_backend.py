@@ -23,11 +23,11 @@ from brokers.environment import ConfigError, env
 from brokers.tls import create_client_context
 
 MAX_RESPONSE_BYTES: Final = 16 * 1024
-"""Including the headers."""
+"""Maximum size of the backend's response, including the headers."""
 MAX_BODY_BYTES: Final = 1024
 MAX_CACHE_ENTRIES: Final = 20_000
 MAX_REQUESTS: Final = 64
-"""Requests in flight for logins, and as many again for permissions."""
+"""Maximum requests in flight for logins. The same limit applies separately to permission checks."""
 MAX_ACTIVE_PER_CLIENT: Final = 16
 MAX_WAITING_PER_CLIENT: Final = 2048
 MAX_WAITING: Final = 8192
@@ -42,7 +42,7 @@ class BackendError(Exception):
 class Verdict(NamedTuple):
     is_allowed: bool
     tags: str = ""
-    """Separated by spaces."""
+    """The user's tags, separated by spaces."""
 
 
 class ExpiringCache(Generic[T]):

@@ -79,7 +79,7 @@ class PublishRouter:
         self._generation = 0
         self._route_pool = queues.memory.add_pool(ROUTE_POOL_BYTES)
         self._rejection_pool = CachePool(queues.memory.scale_buffer(MAX_REJECTION_RECORDS_BYTES))
-        """It does not shrink like a cache: a full queue can keep memory low while every retry adds a copy."""
+        """The memory pool for records of rejected publishes. It never shrinks, or retries would add duplicates."""
         self._connections_with_cache: set[ClientConnection] = set()
         """Connections that may have cached a route or a checked header since the last topology change."""
         self._aggregators: dict[ClientChannel, ConfirmAggregator] = {}

@@ -19,11 +19,11 @@ from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInf
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 
 NO_LEADER_TIMEOUT_S = 15.0
-"""How long a request waits for a queue or cluster that has no leader."""
+"""The time that a request waits for a queue or cluster that has no leader."""
 LEADER_TIMEOUT_S = 60.0
-"""How long a request waits for a leader, whose disks may be slow."""
+"""The time that a request waits for a leader, whose disks may be slow."""
 NOWAIT_GRACE_S = 1.0
-"""How long a ``nowait`` request continues after its client has left. Such clients do not wait before they close."""
+"""The time that a ``nowait`` request continues after its client has left. Such clients close without waiting."""
 TIMEOUT_CHECK_INTERVAL_S = 0.25
 RESUME_BATCH_SIZE = 256
 """Maximum number of deferred requests that resume in one tick."""

@@ -34,7 +34,7 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.router import sender_routes
 
 Steps = Iterator[None]
-"""A review in progress. It yields after each check, where it can be interrupted."""
+"""A permission check of a connection in progress. It yields after each step, so it can be interrupted."""
 
 
 def _has_remote_permissions(connection: ClientConnection) -> bool:
@@ -93,7 +93,7 @@ class Revocation:
         vhost = self._metadata.state.vhosts.get(connection.vhost)
         queue = None if vhost is None else vhost.queues.get(name)
         if queue is not None and (queue.exclusive is not None or is_session_queue(name)):
-            return False  # It can have too many bindings to check here, and only its owner waits.
+            return False  # The queue can have too many bindings to check here, and only its owner waits.
         try:
             self._metadata.authorizer(connection.principal, connection.vhost).read(ResourceKind.QUEUE, name)
         except AmqpError as error:

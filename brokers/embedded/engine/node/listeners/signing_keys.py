@@ -21,9 +21,9 @@ from brokers.environment.variable import is_secure_url
 
 DOWNLOAD_TIMEOUT_S: Final = 3.0
 MIN_REFRESH_INTERVAL_S: Final = 3.0
-"""Anyone can present a token with an unknown key ID. This bounds the requests that reach the provider."""
+"""Minimum time between key downloads, because any client can trigger one with an unknown key ID."""
 REFRESH_INTERVAL_S: Final = 300.0
-"""A key that the provider withdraws is accepted for this long."""
+"""The interval between key downloads. A key that the provider withdraws is accepted for up to this long."""
 MAX_DOCUMENT_BYTES: Final = 256 * 1024
 MAX_KEYS: Final = 100
 

@@ -26,9 +26,9 @@ from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.environment import env
 
 NOT_BEFORE_LEEWAY_S: Final = 30
-"""The tolerance for a provider whose clock is ahead. Expiry has no leeway."""
+"""The tolerance for a token's ``nbf`` time, in case the provider's clock is ahead. Expiry has none."""
 EXPIRY_CHECK_INTERVAL_S: Final = 10.0
-"""Timers use a monotonic clock and tokens the wall clock, which can jump."""
+"""The interval at which token expiry is checked again, because the wall clock can jump."""
 MAX_USER_NAME_LENGTH: Final = 255
 
 _JWT = re.compile(r"e[wy][\w-]{16,}\.[\w-]{16,}\.[\w-]*", re.ASCII)

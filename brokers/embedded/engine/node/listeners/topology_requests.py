@@ -57,7 +57,7 @@ CLIENT_DELETE_GRACE_S = 1.0
 That node commits the deletion anyway to answer its client, and it knows the user for the event.
 """
 COUNT_TIMEOUT_S = 3.0
-"""How long a declaration or binding waits for an election before it is answered from the metadata."""
+"""The time that a declaration or binding waits for an election before it is answered from the metadata."""
 
 _log = logging.getLogger(__name__)
 

@@ -22,12 +22,12 @@ from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from brokers.environment import env
 
 MAX_FRAMES_PER_BATCH: Final = 256
-"""One read can hold 40,000 frames, which take too long for one iteration of the event loop."""
+"""Maximum WebSocket frames decoded in one step. One read can hold 40,000, which would block the event loop."""
 MAX_REQUEST_BYTES: Final = 16 << 10
 MAX_REQUEST_LINES: Final = 100
 _END_OF_REQUEST: Final = re.compile(rb"\n\r?\n")
 _LONG_HOST: Final = re.compile(rb"\nhost:(?:.|\n[ \t]){300}", re.IGNORECASE)
-"""wsproto decodes this header as IDNA, in quadratic time. It can continue on indented lines."""
+"""Matches an overlong Host header, even over several lines. wsproto needs quadratic time to decode it."""
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -37,7 +37,7 @@ class Endpoint(NamedTuple):
     path: str
     allowed_origins: tuple[str, ...]
     subprotocols: tuple[str, ...]
-    """In order of preference."""
+    """The accepted WebSocket subprotocols, in order of preference."""
     is_binary: bool
 
     @classmethod

@@ -1,4 +1,4 @@
-"""Resolves the doubts of this node's MQTT queues (``core.mqtt.versions``) by resending current retained values."""
+"""Resends the current retained value to MQTT sessions that may have an outdated one (``core.mqtt.versions``)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
 
 QUIET_MS = 2 * MAX_SKEW_MS
-"""A doubt waits for this long, because the topic's next message usually ends it."""
+"""The delay before a correction, because the topic's next message usually makes it unnecessary."""
 BATCH_SIZE: Final = 64
 MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
 
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 async def resolve_doubts(
     cluster: ClusterComponents, retained: RetainedCopies, vhost: str, order: RetainedOrder
 ) -> None:
-    """Return when a queue has no more doubts."""
+    """Send corrections until no session of the queue is suspected of having an outdated retained value."""
     pause_s, pacer = MIN_PAUSE_S, Pacer()
     while order.doubts and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
         quiet_at = cluster.clock.now() - QUIET_MS
@@ -81,7 +81,7 @@ async def resolve_doubts(
 
 
 async def _send_corrections(cluster: ClusterComponents, command: api.CorrectRetained) -> list[str]:
-    """Return the sessions for which the command must be repeated."""
+    """Send the corrections for one topic, and return the sessions for which they must be sent again."""
     try:
         return await cluster.calls.call_node(cluster.local.me.id, command)
     except ControlError as error:

@@ -42,7 +42,7 @@ class SessionExpiry:
             self._on_will_done,
         )
         self._live_boots: set[str] = set()
-        """The prefixes of the connection IDs of live nodes. Empty unless this node has the duties."""
+        """The connection ID prefixes of the live nodes. Empty unless this node is the metadata leader."""
         self._scan_at = 0
         self._unchecked: FairQueue[ClientKey] = FairQueue()
         self._scan: Iterator[ClientKey] = iter(())

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.replicas import QueueReplica
 
 ENDED_DELAY_S = 3.0
-"""Lets the messages that were in flight arrive, and this node learn of a shared subscription's new members."""
+"""The delay before an ended session's messages are removed, so that those in flight arrive first."""
 UNKNOWN_DELAY_S = 86_400.0
-"""For a recipient whose end this node has missed. A restore adds the messages long before the subscriptions."""
+"""The delay if this node has not seen the session end. A restore adds messages long before subscriptions."""
 SWEEP_INTERVAL_S = 60.0
 
 

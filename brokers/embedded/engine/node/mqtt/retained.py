@@ -51,7 +51,7 @@ class _Feed:
     is_recorded: bool
     """True if the session's record lists unfinished filters."""
     cursors: dict[str, _Cursor] = field(default_factory=dict)
-    """By topic filter."""
+    """The progress through the retained messages, by topic filter."""
     on_suback: CompletionCallback | None = None
     is_paused: bool = False
     """True while the next page waits for the client or for the end of an alarm."""
@@ -93,7 +93,7 @@ class RetainedCopies:
         self._metadata, self._lost_nodes, self._start = cluster.metadata, lost_nodes, start_task
         self._feeds: dict[MqttFrontEnd, _Feed] = {}
         self._barriers: dict[str, asyncio.Task[bool]] = {}
-        """By virtual host. Callers share a barrier until it starts."""
+        """The pending waits for routed retained messages, by virtual host. Callers share one until it starts."""
 
     def add(
         self,

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 
 MAX_COMMAND_WEIGHT = 256
-"""A command is closed when its changes have this weight. See ``weigh``."""
+"""The max total cost of the session changes in one metadata command. See ``weigh``."""
 BYTES_PER_WEIGHT: Final = 4096
 LEVELS_PER_WEIGHT: Final = 32
 WILL_WAIT_S: Final = 2.0

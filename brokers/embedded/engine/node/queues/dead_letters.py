@@ -216,7 +216,7 @@ class DeadLetterPublisher:
             self._on_answered,
         )
         self.unstored = Forwarder[None](lambda _: None, lambda _: None, frees_space=True)
-        """Forwards the publishes that the queue has rejected. It does not store them, so they cannot be retried."""
+        """Forwards the dead letters of rejected publishes. The queue does not store them, so there is no retry."""
         self._reported_reasons: set[str] = set()
         self._mark = mark
         self._guard = guard

@@ -44,7 +44,7 @@ A due time takes about 130 bytes.
 MIN_SCHEDULE_SIZE = 1000
 """Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
 CONTINUE_DELAY_S = 0.005
-"""Delay before the next slice if work remains."""
+"""The delay before more due messages are released, if the last time slice ended with work left."""
 RESTRICTED_BYTES_PER_MS = 10_000
 RETRY_DELAY_MS = 1_000
 """Delay before a message is retried whose target is over its share."""

@@ -106,7 +106,7 @@ class Forwarder(Generic[Receipt]):
         return self.in_flight_bytes < min(MAX_IN_FLIGHT_BYTES, room // 2)
 
     def must_wait(self, proxies: Sequence[QueueProxy]) -> bool:
-        """Return whether the source should keep a message for now, because a target is over its share.
+        """Return whether to postpone forwarding a message, because a target queue exceeds its resource share.
 
         A message may always move to one durable queue, because it then leaves the same space behind.
         """
@@ -151,7 +151,7 @@ class Forwarder(Generic[Receipt]):
                 proxy.publishes.add(sink, tag, route, header, body, is_copy)
 
     def is_final(self, proxy: QueueProxy) -> bool:
-        """Return whether a rejection by the queue of ``proxy`` counts as a confirm, and so is not retried."""
+        """Return whether a rejection by the queue of ``proxy`` is final, so that the message is not retried."""
         return False
 
     def _needs_stored_overflow(self, proxy: QueueProxy) -> bool:
@@ -263,7 +263,7 @@ class RetryingForwarder(PositionForwarder):
         self._blocked = forwarding.blocked
         self._clock = clock
         self._retried_group: int | None = None
-        """The target for which ``take_retries`` has yielded a message that was not sent to it yet."""
+        """The target queue whose retry ``take_retries`` has yielded but that has not been sent yet."""
         self._key_prefix = secrets.token_bytes(8)
 
     def send(

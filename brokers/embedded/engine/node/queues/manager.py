@@ -87,7 +87,7 @@ class Queues:
 
     observer: QueueObserver
     prepare_leader: LeaderFactory
-    """Both are set before the first queue is added, by components that depend on this object."""
+    """Selects a new leader's class. This and the next attribute are set before the first queue is added."""
 
     def __init__(
         self,
@@ -178,7 +178,7 @@ class Queues:
         self._awaiting_metadata: set[int] = set()
         """Queues whose leader waits for current settings, or for current bindings to route its dead letters."""
         self._held: set[int] = set()
-        """Queues whose leader has run while the site was held."""
+        """Queues whose leader must run again once this site is sure that the standby has not taken over."""
         self._suspended: set[int] = set()
         """Groups whose leader was stopped, but which this node may still lead, as after a failed leadership
         transfer.
@@ -537,7 +537,7 @@ class Queues:
         self.unmeasured[group] = None
 
     def confirm_leadership(self, replica: QueueReplica) -> bool:
-        """Return whether this node's leadership is confirmed. If it is in doubt, start a confirmation."""
+        """Return whether this node's leadership is confirmed. If it is not, start a confirmation."""
         if replica.leader is None or replica.leader.confirm_leadership(self._replication.suspicion_count()):
             return replica.leader is not None
         self.schedule_leader(replica)
@@ -553,7 +553,7 @@ class Queues:
         return self._lease.is_valid() and not is_stopping and not self._guard.is_lag_exceeded()
 
     def is_held(self, group: int) -> bool:
-        """Return whether a queue's leader must wait (see ``site_guard``). If so, it runs again afterward."""
+        """Return whether a leader must wait because the standby may have taken over. It then runs later."""
         if not self._guard.is_held() or self._vhost_of(group) in LOCAL_VHOSTS:
             return False
         leader = replica.leader if (replica := self.replicas.get(group)) else None

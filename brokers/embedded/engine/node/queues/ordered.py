@@ -1,4 +1,4 @@
-"""Lets a proxy retry rejected publishes without reordering or multiplying them (decision 0132).
+"""Lets a shovel or federation link retry rejected publishes without reordering or multiplying them (decision 0132).
 
 A client asks for this with a client property. After a queue has rejected one of a channel's publishes, all later
 ones are rejected too, until the client repeats ``confirm.select``. The client then publishes them again, in order,
@@ -25,7 +25,7 @@ HELD_MESSAGE_OVERHEAD_BYTES: Final = 512
 MAX_REJECTION_RECORDS_BYTES: Final = 16 << 20
 """Max size of the records of rejected publishes on all channels. Dropping a record may cause one duplicate."""
 MAX_REJECTIONS: Final = 1000
-"""The records for one channel. A proxy has no more unconfirmed publishes."""
+"""Maximum records of rejected publishes per channel. A link never has more unconfirmed publishes."""
 
 
 @dataclass(slots=True)
@@ -38,9 +38,9 @@ class Attempt:
     unanswered_count: int
     stored: list[int]
     rejected: set[int]
-    """Includes those of earlier attempts, because an exchange may choose another queue each time."""
+    """The queues that have rejected the message in any attempt. An exchange may choose another each time."""
     reached: dict[int, set[str]]
-    """By MQTT session queue that has not stored all copies: the recipients that have theirs."""
+    """The recipients that already have their copy, for each MQTT session queue that has not stored all copies."""
     is_rejected: bool = False
 
     @property
@@ -53,14 +53,14 @@ class OrderedChannel:
     def __init__(self, pool: CachePool) -> None:
         self.rejected_tag = 0
         self.active: dict[QueueProxy, OrderedPublishes] = {}
-        """Only the queues with unconfirmed publishes, whose memory the back-pressure limits."""
+        """The queues that have unconfirmed publishes. Back-pressure limits their memory."""
         self.unconfirmed: dict[int, Attempt] = {}
         self._rejections: dict[int, Attempt] = {}
         """The rejected publishes that have not been retried yet, by ``first_tag``."""
         self._pool, self._size = pool, 0
 
     def take_rejection(self, content_hash: int) -> Attempt | None:
-        """Return the earlier attempt of a publish. Any other content shows that the client has given up."""
+        """Return the rejected earlier attempt of this publish. If the content differs, the client has given up."""
         if not self._rejections:
             return None
         attempt = self._rejections.pop(min(self._rejections))

@@ -44,11 +44,11 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.topics import unqualify_client_id
 
 MAX_SUBSCRIPTIONS: Final = 10_000
-"""The limit for one session."""
+"""Maximum subscriptions of one MQTT session."""
 GUARANTEED_UNRELEASED: Final = 20
 """A session may have this many QoS 2 messages that await PUBREL even if the topology is full."""
 GUARANTEED_WILL_BYTES: Final = 2048
-"""The same for the will of a client that returns to its session."""
+"""A client that resumes its session may have a will of this size even if the topology is full."""
 
 
 def change_mqtt_sessions(state: MetadataState, command: commands.ChangeMqttSessions) -> Applied:
@@ -221,7 +221,7 @@ class SessionEditor:
 
 
 def _advance(session: Session, change: Disconnect | Expire, now_ms: int) -> Session:
-    """Return a session as it is after its client has left, or after it was adopted."""
+    """Return the updated session after its client has disconnected, or after it was rebuilt from its bindings."""
     if not session.changed_at:
         expiry_s = change.adopted_expiry_s if isinstance(change, Expire) and is_persistent(session.id) else 0
         return replace(session, changed_at=now_ms, expiry_s=expiry_s)

@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.core.metadata.topology_size import check_growth, measure_parameter
 
 MAX_PARAMETERS = 2000
-"""The limit for a cluster. Every node examines all parameters to find the links that it runs."""
+"""Maximum runtime parameters per cluster. Every node examines all of them to find its links."""
 
 
 def set_parameter(state: MetadataState, command: commands.SetParameter) -> Applied:
@@ -35,7 +35,7 @@ def set_parameter(state: MetadataState, command: commands.SetParameter) -> Appli
         after = replace(after, is_paused=command.is_paused)
     check_growth(state, vhost, measure_parameter(after) - measure_parameter(before), "set the parameter")
     if before is None and after.is_paused and after.component == SHOVEL and state.site.role != "standby":
-        vhost.link_checkpoints[f"{SHOVEL}:{after.name}"] = {"is_restored": True}  # Its progress is unknown.
+        vhost.link_checkpoints[f"{SHOVEL}:{after.name}"] = {"is_restored": True}  # Unknown progress.
     is_changed = is_edited or after != before
     return {"created": before is None}, _store(state, after, restarts=is_edited) if is_changed else []
 

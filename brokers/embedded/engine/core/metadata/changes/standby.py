@@ -57,7 +57,7 @@ def change_site(state: MetadataState, command: commands.ChangeSite) -> Applied:
     if after.is_writable and (before.role == "promoting" or 0 < before.epoch < after.epoch):
         after = replace(after, first_own_group=state.next_group)
     roles = before.role, after.role
-    if before.role == "fenced":  # Its history has ended, and the rejoin has saved the stranded messages.
+    if before.role == "fenced":  # The old history has ended, and the stranded messages are saved.
         after = replace(after, history_mark=0)
     elif roles == ("demoted", "standby") or (roles == ("standby", "primary") and after.switchover):
         # Both sites mark a switchover, because the former primary has messages that no mark covers yet.
