@@ -91,7 +91,7 @@ class Regex:
     def __init__(self, pattern: str) -> None:
         source = _encode(pattern)
         if len(source) > MAX_PATTERN_BYTES:
-            raise PatternError(f"it has {len(source)} bytes; use at most {MAX_PATTERN_BYTES}")
+            raise PatternError(f"the pattern has {len(source)} bytes; use at most {MAX_PATTERN_BYTES}")
         self._matcher = matcher = _Parser(source.decode("latin-1")).parse_group()
         # Counting the length makes a limit on the steps of several expressions a limit on their memory too.
         self._fixed_steps = matchers.SCAN_STEPS + max(
@@ -157,7 +157,7 @@ class _Parser:
     ) -> Matcher:
         """Parse up to the end of the current group. A lookahead ``is_reversed``: it matches the reversed text."""
         if depth > MAX_NESTING:
-            raise PatternError(f"its groups are nested too deeply; use at most {MAX_NESTING} levels")
+            raise PatternError(f"the groups are nested too deeply; use at most {MAX_NESTING} levels")
         branches: list[Matcher] = []
         parts: list[Matcher] = []
         can_repeat = False
@@ -165,7 +165,7 @@ class _Parser:
             self._offset, text, kind = token.end(), token[0], token.lastgroup
             self._token_count += 1
             if self._token_count > MAX_TOKENS:
-                raise PatternError(f"it has too many operators and literals; use fewer than {MAX_TOKENS}")
+                raise PatternError(f"too many operators and literals; use fewer than {MAX_TOKENS}")
             if kind == "end":
                 branches.append(matchers.sequence(parts[::-1] if is_reversed else parts))
                 parts, can_repeat = [], False

@@ -100,7 +100,7 @@ class AlertWriter:
             if rule is None or rule.cluster_id not in (None, self._cluster.pk):
                 self._resolve(alert, " The rule no longer applies.")
             elif subject in diagnoses and rule.needs_diagnosis and alert.clear_since is None:
-                self._notice_new_cause(alert, diagnoses[subject].cause)
+                self._refire_on_new_cause(alert, diagnoses[subject].cause)
                 # This leaves ``changed`` alone, which would postpone the next update of the value.
                 alert.diagnosis = asdict(diagnoses[subject])
                 if alert.pk is not None:
@@ -202,7 +202,7 @@ class AlertWriter:
         if has_new_failure:
             self._refire(alert)
 
-    def _notice_new_cause(self, alert: Alert, cause: str) -> None:
+    def _refire_on_new_cause(self, alert: Alert, cause: str) -> None:
         """Fire the alert again if the queue's consumers stop after the alert has reported another cause."""
         report = Report.from_json(alert.diagnosis)
         has_changed = report is not None and report.diagnosis.cause != cause

@@ -124,7 +124,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     inflow, outflow = queue.publish_rate, consume_rate_of(queue)
     if stuck and not any(consumer.no_ack for consumer in active):
         outflow = queue.ack_rate  # Without a prefetch limit, a stuck consumer still receives messages.
-    cause = _find_obstacle(queue, active, history, has_stuck=bool(stuck))
+    cause = _find_blocking_cause(queue, active, history, has_stuck=bool(stuck))
     if cause is None:
         # A consumer that is not listed may be the stuck one.
         is_listed = bool(active) and len(consumers or ()) >= (queue.consumers or 0)
@@ -191,7 +191,7 @@ def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], hist
     return False if messages * RECENT_S < MAX_RECOVERY_S * -history.growth or cause == "polled" else None
 
 
-def _find_obstacle(
+def _find_blocking_cause(
     queue: Queue, active: Sequence[Consumer], history: History, *, has_stuck: bool
 ) -> Cause | None:
     """Return a cause that more consumers would not fix, "none" if there is no backlog, or else None."""
@@ -270,7 +270,7 @@ def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float
 
 def _find_stuck(queue: Queue, active: Sequence[Consumer], usual_processing_s: float) -> list[Consumer]:
     """Return the consumers that have stopped or are far slower than the others, in a stable order."""
-    paces_s = [pace_s for pace_s in map(_max_pace_s, active) if pace_s < math.inf]
+    paces_s = [pace_s for pace_s in map(_max_processing_s, active) if pace_s < math.inf]
     # The median of the faster half is a healthy consumer even if most are stuck.
     usual_s = median_low(sorted(paces_s)[: len(paces_s) // 2 + 1]) if paces_s else math.inf
 
@@ -287,13 +287,13 @@ def _find_stuck(queue: Queue, active: Sequence[Consumer], usual_processing_s: fl
         is_blocking = (queue.ready and has_backlog(queue)) or (
             is_always_slow and (consumer.outstanding or 0) > 1
         )
-        return bool(is_blocking) and _min_pace_s(consumer) >= max(SLOW_AFTER_S, STUCK_FACTOR * usual_s)
+        return bool(is_blocking) and _min_processing_s(consumer) >= max(SLOW_AFTER_S, STUCK_FACTOR * usual_s)
 
     holders = (consumer for consumer in active if consumer.oldest_age is not None)
     return sorted(filter(is_stuck, holders), key=lambda consumer: (consumer.connection, consumer.tag))
 
 
-def _min_pace_s(consumer: Consumer) -> float:
+def _min_processing_s(consumer: Consumer) -> float:
     """Return a low estimate of the seconds per message, which a single acknowledgment does not reset."""
     bounds = [consumer.oldest_age or 0.0]
     if processing := consumer.processing_time:
@@ -307,7 +307,7 @@ def _min_pace_s(consumer: Consumer) -> float:
     return max(bounds)
 
 
-def _max_pace_s(consumer: Consumer) -> float:
+def _max_processing_s(consumer: Consumer) -> float:
     """Return an upper bound on the usual seconds per message, or infinity if there is no measurement."""
     ack_rate = consumer.ack_rate or 0.0
     from_rate_s = 1 / ack_rate if ack_rate >= MIN_STEADY_RATE else math.inf

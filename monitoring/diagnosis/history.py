@@ -20,7 +20,7 @@ MAX_BATCH_POINTS: Final = 90
 """A batch job that publishes for longer than this (15 minutes) counts as an overload."""
 MIN_LOOP_POINTS: Final = 3
 """Minimum samples that indicate a redelivery loop. A single burst of failures appears in at most two."""
-MAX_JOB_PRESENCE: Final = 0.2
+MAX_JOB_CONNECTED_FRACTION: Final = 0.2
 """A consumer that is connected for a larger share of the time is a service, not a periodic job."""
 
 
@@ -79,5 +79,5 @@ def _is_drained_periodically(hours: Samples) -> bool:
             longest_wait, wait = max(longest_wait, wait), 0
         elif sample["ready"]:
             wait += 1
-    is_job = _count(hours, "consumers") <= MAX_JOB_PRESENCE * len(hours)
+    is_job = _count(hours, "consumers") <= MAX_JOB_CONNECTED_FRACTION * len(hours)
     return is_job and longest_wait > 1 and wait <= 1.2 * longest_wait + 1

@@ -10,7 +10,7 @@ import pytest
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.metadata.parameters import UPSTREAM
-from brokers.embedded.engine.links.supervisor import MAX_IDLE_PROXIES
+from brokers.embedded.engine.links.supervisor import MAX_IDLE_LINKS
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.clients import channel_on, get
 from tests.cluster.ctl.runner import Ctl
@@ -183,12 +183,12 @@ def test_kills_lose_no_message(
 @pytest.mark.extended
 def test_only_queues_with_consumers_connect_among_many(cluster: Cluster, open_site: OpenSite) -> None:
     upstream, downstream = open_site(cluster, "up").create(), open_site(cluster, "down").create()
-    for number in range(MAX_IDLE_PROXIES):
+    for number in range(MAX_IDLE_LINKS):
         downstream.channel.queue_declare(f"inbox{number}", exclusive=True)
     downstream.federate(upstream, pattern="^inbox")
     upstream.channel.basic_publish("", "inbox", b"job")
     assert next(downstream.channel.consume("inbox", inactivity_timeout=WAIT_TIMEOUT_S))[2] == b"job"
-    wait_for_states(cluster, "running", *["paused"] * MAX_IDLE_PROXIES)
+    wait_for_states(cluster, "running", *["paused"] * MAX_IDLE_LINKS)
 
 
 def test_refused_binding_is_reported_and_does_not_stop_the_others(

@@ -114,7 +114,7 @@ def _receive(state: State, report: SiteReport, *, is_current: bool) -> Iterator[
     if site.role == "standby" and is_current and report.epoch == site.epoch:
         if report.role == "primary" and report.lease_s and report.max_lag_s and after.wait_s() is None:
             raise ModelViolation("a standby ignores the limit of its primary")
-        if site_pair.is_handed_over(site, report):
+        if site_pair.has_primary_stopped(site, report):
             yield "takes over", state._replace(own=own.change(site_pair.promote(site, report.switchover)))
             yield "declines", state._replace(own=own.change(site_pair.decline_switchover(report)))
 

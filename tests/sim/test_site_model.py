@@ -29,7 +29,10 @@ MUTATIONS: dict[str, tuple[str, Mutation]] = {
     ),
     "another standby renews the lease": ("detach", lambda f, site: f(replace(site, lease_s=None))),
     "a promotion does not wait": ("promotion_wait_s", lambda f, *args: f(*args) and 0.0),
-    "a declined switchover completes": ("is_handed_over", lambda f, site, report: report.role == "demoted"),
+    "a declined switchover completes": (
+        "has_primary_stopped",
+        lambda f, site, report: report.role == "demoted",
+    ),
 }
 
 

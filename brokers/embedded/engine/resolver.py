@@ -85,7 +85,7 @@ class Lookups:
 
     def current(self, name: str) -> _Lookup:
         if name.endswith(UNKNOWN_SUFFIX):
-            raise ResolutionError("its host is not known yet, because another machine has taken the last one")
+            raise ResolutionError("the host is not known yet: another machine has taken its last address")
         with self._lock:
             lookup = self._by_name.get(name)
             if lookup is None or lookup.is_outdated:

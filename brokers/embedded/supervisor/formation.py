@@ -138,11 +138,11 @@ class _Machine:
                 if removal := await self._serve_until_removed(config, serve):
                     self._set_data_aside(removal)
                     if self._has_served:
-                        await self._stay_out()
+                        await self._idle_after_removal()
         finally:
             follower.cancel()
 
-    async def _stay_out(self) -> None:
+    async def _idle_after_removal(self) -> None:
         """Idle after removal from the cluster until stopped. An orchestrator would restart a process that exits."""
         reason = "this machine was removed from the cluster; stop it, or restart it to join as a new member"
         save_status(self._home / "cluster", reason)

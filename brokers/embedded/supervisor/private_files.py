@@ -29,7 +29,7 @@ def make_home_private(home: Path, *, is_recursive: bool = False) -> None:
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     home = home.resolve()
     if home == home.parent or home.stat().st_mode & stat.S_ISVTX:
-        raise OSError(errno.EPERM, "it is shared with other users", str(home))
+        raise OSError(errno.EPERM, "the directory is shared with other users", str(home))
     static_root = env.MQ_STATIC_ROOT
     _restrict_tree(home, Path(static_root).resolve() if static_root else None, is_recursive)
 

@@ -101,9 +101,7 @@ def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) ->
     try:
         config = ClusterConfig.load(home)
         control, names = ControlClient.from_config(config), {node.name for node in config.local_nodes}
-        reason = (
-            _wait_until_spared(control, names, timeout_s, report) if names else "this machine has no node"
-        )
+        reason = _wait_until_safe(control, names, timeout_s, report) if names else "this machine has no node"
         if reason:
             report(f"not waiting: {reason}")
             return
@@ -119,7 +117,7 @@ def prepare_stop(home: Path, timeout_s: float, report: Callable[[str], None]) ->
         report(f"ready to stop: {', '.join(sorted(names))}{note}")
 
 
-def _wait_until_spared(
+def _wait_until_safe(
     control: ControlClient, names: Set[str], timeout_s: float, report: Callable[[str], None]
 ) -> str:
     """Wait until no majority depends on the nodes ``names``. Return "", or the reason why waiting cannot help."""

@@ -157,7 +157,7 @@ def _lines(file: IO[bytes], max_bytes: int | None) -> Iterator[tuple[int, bytes]
         if max_bytes is not None and time.thread_time() > deadline:
             raise InvalidExport(_("Checking the file takes too long. Split it, or use mqconsole import."))
         if len(line) > max_line_bytes:
-            raise _invalid_line(number, f"it is longer than {max_line_bytes:,} bytes")
+            raise _invalid_line(number, f"the line is longer than {max_line_bytes:,} bytes")
         yield number, line
 
 

@@ -29,7 +29,7 @@ def parse_answer(data: Any) -> EmptyMachine | Member:
             return state["member"]
         empty = state["empty"]
         if empty.promise is not None and not empty.promise.founders:
-            raise bad_request("its plan has no founders")
+            raise bad_request("the formation plan has no founders")
         for machine in (empty.machine, *(empty.promise.founders if empty.promise else ())):
             node_config(machine).validate()
     except (ConfigError, ControlError, KeyError) as error:

@@ -19,7 +19,7 @@ BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
 """The owners whose memory the node can free by closing them. They count as one kind."""
 VHOST_FACTOR: Final = 16
 """A virtual host may use this multiple of the free capacity: 94% of the total if the others are idle."""
-SMALL_VHOST_DIVISOR: Final = 6
+LARGE_TO_SMALL_VHOST_RATIO: Final = 6
 """A virtual host this many times smaller than the largest is not limited by the largest one's excess."""
 OWNER_FACTOR: Final = 8
 """An owner is over its share if it is this many times as large as its virtual host's remaining room."""
@@ -30,7 +30,7 @@ DELIVERY_COPIES: Final = 3
 MIN_WAITING_BYTES: Final = 2 << 20
 """A large delivery does not wait if the virtual host's clients have less unread output than this."""
 UNLIMITED: Final = 1 << 60
-RESERVATION_CHECKS: Final = 10
+RESERVATION_TTL_CHECKS: Final = 10
 """The number of periodic checks after which a memory reservation expires (about five seconds)."""
 BEFORE_LOGIN: Final = ""
 """Stands for the virtual host of the clients that have not opened one."""
@@ -98,7 +98,7 @@ class VhostUsage:
         if (
             account.excess
             and (largest := account.largest) is not None
-            and SMALL_VHOST_DIVISOR * self.size < largest.size
+            and LARGE_TO_SMALL_VHOST_RATIO * self.size < largest.size
         ):
             free += account.excess
         if self.name == BEFORE_LOGIN:
@@ -240,7 +240,7 @@ class Owner:
         self.resize(self.size + size)
         self.reserved_size = size
         group.reserved_size += size
-        group.reservations[self] = RESERVATION_CHECKS
+        group.reservations[self] = RESERVATION_TTL_CHECKS
         return True
 
     def end_reservation(self) -> None:

@@ -154,7 +154,7 @@ def decide(
             f"waiting for a member: the number of {me.machine.host} shows that it was added to a cluster of "
             f"{size}. To found a new cluster with it, list all hosts in MQ_PEERS"
         )
-    plan, obstacle = me.promise, _reason_not_to_found(me, size, answers, empty)
+    plan, obstacle = me.promise, _reason_not_to_create(me, size, answers, empty)
     if plan is not None and plan.settings != me.settings:
         return Promise(None)
     if plan is not None and plan.founders[0] != me.machine:
@@ -199,7 +199,7 @@ def _is_scale_up_pod(host: str, size: int) -> bool:
     return pod is not None and int(pod["ordinal"]) > (size if size > 1 else 0)
 
 
-def _reason_not_to_found(
+def _reason_not_to_create(
     me: EmptyMachine, size: int, answers: Answers, empty: Mapping[str, EmptyMachine]
 ) -> str:
     """Return why these answers do not permit creating a new cluster, or an empty string."""

@@ -122,7 +122,7 @@ def _build_spec(
     destination = LinkEnd(_LOCAL_URIS[0].redacted, **{kind: name})
     key = blake2b(ascii((vhost, kind, name, parameter.name, source_name)).encode(), digest_size=8).hexdigest()
     row = LinkRow(vhost, kind, parameter.name, "stopped", source, destination, key)
-    link_type = FederatedExchangeLink if group is None else FederatedQueueProxy
+    link_type = FederatedExchangeLink if group is None else FederatedQueueLink
     return LinkSpec(
         key, link_type, parameter, upstream, row, uris, _LOCAL_URIS, upstream.reconnect_delay, group
     )
@@ -242,7 +242,7 @@ class FederatedExchangeLink(_FederationLink):
         await self.call_source(m.QueueDelete(queue, if_unused=if_unused, if_empty=is_edited))
 
 
-class FederatedQueueProxy(_FederationLink):
+class FederatedQueueLink(_FederationLink):
     """A queue federation link, which pulls messages while local consumers wait. It runs on the queue's leader."""
 
     async def prepare_source(self, source: Client) -> str:

@@ -38,7 +38,7 @@ STOP_TIMEOUT_S: Final = 2.0
 """The time for each step of a graceful stop."""
 CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
-FIRST_DELIVERY_S: Final = 2.0
+EARLY_FAILURE_S: Final = 2.0
 """If the source fails this soon after the subscription, its first message may be the cause."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
@@ -344,7 +344,7 @@ class Link(ABC):
             if self._delivered:
                 handled = self._delivered - len(forwarder.unacked)
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
-            elif not self.is_stopping and time.monotonic() - self._subscribed_at < FIRST_DELIVERY_S:
+            elif not self.is_stopping and time.monotonic() - self._subscribed_at < EARLY_FAILURE_S:
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = None
             self._uncommitted_acks, self._delivered, self._has_redelivery = 0, 0, False

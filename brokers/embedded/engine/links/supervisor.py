@@ -34,7 +34,7 @@ MAX_INACTIVE_S: Final = 2.0
 """A node without a lease disconnects its links after this time, so that their sources requeue the deliveries."""
 MAX_CHANGES_PER_PASS: Final = 64
 """Maximum claims, stops and releases that one pass starts. Earlier ones that still run do not count."""
-MAX_IDLE_PROXIES: Final = 200
+MAX_IDLE_LINKS: Final = 200
 """With more links in the cluster than this, a federated queue's link runs only while it has consumers."""
 
 LinkKey = tuple[str, str]
@@ -130,7 +130,7 @@ class LinkSupervisor(LinkHost):
     def _leads_active_queue(self, spec: LinkSpec) -> bool:
         leader = self.find_leader(spec.group)
         return leader is not None and (
-            len(self._specs) <= MAX_IDLE_PROXIES or bool(leader.dispatcher.consumers)
+            len(self._specs) <= MAX_IDLE_LINKS or bool(leader.dispatcher.consumers)
         )
 
     async def _apply(self, key: LinkKey, change: Coroutine[Any, Any, None]) -> None:
@@ -171,7 +171,7 @@ class LinkSupervisor(LinkHost):
         """Return the status of a link that no node has reported."""
         if spec.parameter.is_paused:
             return replace(spec.row, state="paused")
-        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_PROXIES
+        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_LINKS
         if is_on_demand and not self.find_holder(spec.row.vhost, spec.key):
             return replace(spec.row, state="paused", error="the link connects when its queue has a consumer")
         return replace(spec.row, state="starting") if self.is_active() else spec.row

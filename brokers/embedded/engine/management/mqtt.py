@@ -254,10 +254,10 @@ class MqttApi(ManagementApi):
 
     async def do_correct_retained(self, command: api.CorrectRetained, queue: LeaderQueue) -> list[str]:
         index, key, pacer = await self._await_index(queue), bytes.fromhex(command.key), Pacer()
-        current, vhost, doubt = index.find_version(key), self._vhost(command.vhost), command.doubt
-        if current is None or doubt.seen.follows(current, MAX_SKEW_MS):
+        current, vhost, correction = index.find_version(key), self._vhost(command.vhost), command.doubt
+        if current is None or correction.seen.follows(current, MAX_SKEW_MS):
             return []
-        if current.routed_at > doubt.stored_at + MAX_SKEW_MS:
+        if current.routed_at > correction.stored_at + MAX_SKEW_MS:
             return []  # The sessions get it as a new message.
         if (message := self._read_retained(queue, index, key)) is not None:
             _, route, header, body = message
@@ -289,7 +289,7 @@ class MqttApi(ManagementApi):
                 postponed.add(number)
                 continue
             recipient = build_recipient(subscriptions, messages.IS_RETAINED_COPY | messages.IS_CORRECTION)
-            if doubt.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
+            if correction.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
                 continue  # The session already has it, and must get it exactly once.
             publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
         # The proxy keeps the copies that take longer, so repeating them would multiply them.

@@ -17,7 +17,7 @@ from brokers.embedded.engine.control.protocol import (
 from brokers.embedded.engine.control.rows import Row, parse_row
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
-from brokers.embedded.engine.core.queue.arguments import RATE_EXPECTATION, STREAM, parse_rate
+from brokers.embedded.engine.core.queue.arguments import STREAM, VALID_RATES_TEXT, parse_rate
 from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import OPEN_GATE, GateRecord, export_pause
 from brokers.embedded.engine.management.base import POLL_INTERVAL_S, LeaderQueue, ManagementApi
@@ -146,7 +146,7 @@ def parse_pause(command: api.PauseQueue, now: int) -> tuple[str, str, int | None
 def _validate_rate(value: object, name: str) -> float | None:
     rate = parse_rate(value)
     if rate is None and value is not None:
-        raise bad_params(f"{name!r} must be {RATE_EXPECTATION}, not {value!r:.80}")
+        raise bad_params(f"{name!r} must be {VALID_RATES_TEXT}, not {value!r:.80}")
     return rate
 
 

@@ -164,7 +164,7 @@ class Shares:
         else:
             return
         raise errors.not_allowed(
-            f"the connections of vhost '{vhost}' use their share of this node's {resource}; close some, "
+            f"the connections of vhost '{vhost}' have used up their share of this node's {resource}; close some, "
             "or connect to another node"
         )
 
@@ -275,7 +275,7 @@ class Shares:
             if replica is not None and replica.leader is not None:
                 limits = replica.leader.limits
                 limits.is_over_share = group in groups
-                limits.forgets_keys &= limits.is_over_share
+                limits.should_drop_keys &= limits.is_over_share
                 self._queues.schedule_leader(replica)
 
     def _measure_queue(self, group: int) -> None:

@@ -6,8 +6,8 @@ acknowledgements, and waits as long from the last commit. Only durations are com
 machines.
 
 A primary is *held* while it may have been replaced: its lease has expired, or it has restarted and is *in doubt*
-about its role. A held node confirms, delivers, expires, drops and forwards nothing. A doubt alone does not hold
-the queues that clients use, because a primary without a lease has to serve without its standby.
+about its role. A held node confirms, delivers, expires, drops and forwards nothing. A node that is only in doubt
+serves the queues that clients use, because a primary without a lease has to serve without its standby.
 """
 
 from __future__ import annotations

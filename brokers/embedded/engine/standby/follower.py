@@ -79,7 +79,7 @@ def add_site_state(progress: ReplicationProgress, site: Site, alarm: str) -> Rep
     )
 
 
-class _Mark(NamedTuple):
+class _PollMark(NamedTuple):
     """The state at the start of a poll, and the removals read before it. ``primary_time`` is in cluster time."""
 
     round: int
@@ -109,9 +109,9 @@ class Follower(SiteComponent):
         self._standby_queues = queues
         self._definitions = StandbyDefinitions(cluster, messaging)
         self.progress = ReplicationProgress()
-        self._cuts: Cuts[_Mark] = Cuts()
-        self._cut: _Mark | None = None
-        self._partial_cut: _Mark | None = None
+        self._cuts: Cuts[_PollMark] = Cuts()
+        self._cut: _PollMark | None = None
+        self._partial_cut: _PollMark | None = None
         """The last poll, if the reported recovery point leaves out the lagging queues listed in ``progress``."""
         self._stalled_since: float | None = None
         self._round = secrets.randbits(48)
@@ -199,7 +199,7 @@ class Follower(SiteComponent):
             return has_more
         # A queue that was declared after the poll had no messages then.
         behind = {group: reason for group, reason in behind.items() if group < metadata["next_group"]}
-        mark = _Mark(
+        mark = _PollMark(
             self._round, started_at, poll["report"].time, [*self._led_groups], read_before, checkpoints
         )
         self._record_round(mark, behind)
@@ -563,7 +563,7 @@ class Follower(SiteComponent):
 
     # -- progress -------------------------------------------------------------------------------------
 
-    def _record_round(self, mark: _Mark | None, behind: dict[int, LagReason]) -> None:
+    def _record_round(self, mark: _PollMark | None, behind: dict[int, LagReason]) -> None:
         """Report the queues that are ``behind``. If they stay behind, report ``mark`` as the others' progress."""
         # A promotion drops the staging queues, however current they are.
         behind = {**dict.fromkeys(self._staged, "replacing"), **behind}
@@ -619,7 +619,7 @@ class Follower(SiteComponent):
 
     async def _track_switchover(self, site: Site, report: SiteReport) -> None:
         """Track whether the primary has stopped for a switchover, and decline one that takes too long."""
-        if not site_pair.is_handed_over(site, report):
+        if not site_pair.has_primary_stopped(site, report):
             self._stopped_since = None
         elif self._stopped_since is None:
             # An idle queue may have been lost since its position was read.

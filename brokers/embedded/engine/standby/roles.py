@@ -156,7 +156,7 @@ class SiteApi(SiteComponent):
         self, report: SiteReport, key: str, asked_in_version: int | None = None
     ) -> None:
         if report.cluster == self._state.cluster:
-            raise conflict("the address of the other site leads to this cluster, or to a copy of its data")
+            raise conflict("the address of the other site points to this cluster, or to a copy of its data")
         self._guard.contact = report, monotonic_s(), key
         is_acknowledged = monotonic_s() - self._guard.acknowledged_at < api.MIN_MAX_LAG_S / 2
         await self._commit_reaction(
@@ -206,7 +206,7 @@ class SiteApi(SiteComponent):
     async def do_site_doubt_here(self, command: api.SiteDoubtHere) -> bool:
         return not self._guard.knows_role
 
-    async def _resolve_doubt(self) -> None:
+    async def _confirm_site_role(self) -> None:
         """Mark the site's role as known if another node knows it, or if the site no longer has a standby."""
         answers, _ = await self._calls.call_all(api.SiteDoubtHere(), CONTACT_INTERVAL_S)
         if not all(answers.values()) or not self._site.is_replaceable:
@@ -237,7 +237,7 @@ class SiteApi(SiteComponent):
             self._broker.disconnect_applications(refusal)
         try:
             if not self._guard.knows_role and self._local.ready.is_set():
-                await self._resolve_doubt()
+                await self._confirm_site_role()
             if self._is_coordinator and site.role == "draining":
                 await self._demote(site)
             elif self._is_coordinator and site.role == "promoting" and not self._promotion_wait_s():

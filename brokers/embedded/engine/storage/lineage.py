@@ -30,7 +30,7 @@ MAX_RECORDS: Final = 2048
 _UNLISTED: Final = 0
 """The placeholder boot ID for the processes that wrote the log before this file was lost."""
 _RUNNING: Final[Position] = (2**64 - 1, 0)
-_SUPERSEDED: Final[Position] = (2**64 - 1, 1)
+_LOSS_RECORDED: Final[Position] = (2**64 - 1, 1)
 
 _RECORD: Final = Struct(">IQQQ")
 """Sequence number, boot, segment, offset. A CRC-32 follows."""
@@ -67,9 +67,9 @@ class Lineage:
         if boot not in self._ends:
             self._write(boot, _RUNNING)
 
-    def supersede(self, boot: int) -> None:
+    def mark_loss_recorded(self, boot: int) -> None:
         """Stop reporting the writes of process ``boot`` as missing, because the log now records their loss."""
-        self._write(boot, _SUPERSEDED)
+        self._write(boot, _LOSS_RECORDED)
 
     def _write(self, boot: int, end: Position) -> None:
         # Always a new record: a torn write must not destroy the previous record of this boot.

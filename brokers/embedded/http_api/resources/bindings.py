@@ -26,7 +26,7 @@ from brokers.embedded.http_api.routing import Routes
 
 routes = Routes()
 
-_BETWEEN: Final = "bindings/{vhost}/e/{source}/{kind}/{destination}"
+_BINDINGS_PATH: Final = "bindings/{vhost}/e/{source}/{kind}/{destination}"
 _SORT_KEYS: Final = ("vhost", "source", "destination", "routing_key", "properties_key")
 
 
@@ -62,13 +62,13 @@ def list_bindings_to_queue(request: Request, vhost: str, name: str) -> Response:
     return _list(request, api.ListBindings(vhost, kind=ResourceKind.QUEUE, destination=name))
 
 
-@routes.add("GET", _BETWEEN)
+@routes.add("GET", _BINDINGS_PATH)
 def list_bindings_between(request: Request, **path: str) -> Response:
     """List the bindings from an exchange to a queue (`q`) or an exchange (`e`)."""
     return _list(request, api.ListBindings.from_row(_endpoints(**path)))
 
 
-@routes.add("POST", _BETWEEN)
+@routes.add("POST", _BINDINGS_PATH)
 def create_binding(request: Request, **path: str) -> Response:
     """Bind a queue or an exchange. The `Location` header names the binding."""
     endpoints, body = _endpoints(**path), request.parse(_Binding)
@@ -81,13 +81,13 @@ def create_binding(request: Request, **path: str) -> Response:
     return Response(status=HTTPStatus.CREATED, headers={"location": location})
 
 
-@routes.add("GET", _BETWEEN + "/{key}")
+@routes.add("GET", _BINDINGS_PATH + "/{key}")
 def get_binding(request: Request, key: str, **path: str) -> Response:
     """Return the binding whose `properties_key` is `key`."""
     return item_response(request, _document(_find(request, _endpoints(**path), key)))
 
 
-@routes.add("DELETE", _BETWEEN + "/{key}")
+@routes.add("DELETE", _BINDINGS_PATH + "/{key}")
 def delete_binding(request: Request, key: str, **path: str) -> Response:
     """Delete the binding whose `properties_key` is `key`."""
     change_topology(request, api.Unbind(_find(request, _endpoints(**path), key)))

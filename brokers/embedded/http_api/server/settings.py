@@ -17,7 +17,7 @@ from brokers.embedded.http_api.console.upstream import ConsoleAddress
 from brokers.environment import Environment
 
 PROMETHEUS_OFFSET: Final = 10_020
-DISPLACED_OFFSET: Final = 1000
+PORT_CONFLICT_OFFSET: Final = 1000
 """The offset added to a further node's management port if MQTT or STOMP needs that port, such as 15674."""
 IPV6_LOOPBACK: Final = "::1"
 
@@ -141,7 +141,7 @@ class Settings:
         first = min(config.local_nodes, key=lambda local: local.amqp)
         port = self._preferred_port(first, node, service)
         is_taken = any(taken.number == port for taken in local_ports(config, self.environment))
-        return port + DISPLACED_OFFSET if port and is_taken and node != first else port
+        return port + PORT_CONFLICT_OFFSET if port and is_taken and node != first else port
 
     def _preferred_port(self, first: NodeConfig, node: NodeConfig, service: Service) -> int | None:
         base, distance = self.ports[service], node.amqp - first.amqp

@@ -60,7 +60,7 @@ def _describe_pending(enforced_lag_s: float) -> str:
     )
 
 
-def _lease_obstacle(status: SiteStatus) -> str:
+def _detach_blocker(status: SiteStatus) -> str:
     """Return why the standby cannot be detached or replaced now, or an empty string."""
     if not status.is_lag_enforced or require_other_site(status).is_connected:
         return ""
@@ -85,7 +85,7 @@ class InviteStandby(SiteOperation[PairingParameters]):
             warnings.append(
                 _("Its first use replaces the current standby, %s.") % describe_site(status.other_site)
             )
-            warnings += filter(None, [_lease_obstacle(status)])
+            warnings += filter(None, [_detach_blocker(status)])
         lines = (_("A one-time invitation is created and shown once."), _describe_max_lag(params.max_lag))
         return Plan(lines, tuple(warnings), params=params)
 
@@ -169,7 +169,7 @@ class SetMaxLag(SiteOperation[MaxLagParameters]):
         lines = [_describe_max_lag(params.max_lag)]
         if status.enforced_lag_s is not None and (params.max_lag or inf) > status.enforced_lag_s:
             lines.append(_describe_pending(status.enforced_lag_s))
-        return Plan(tuple(lines), tuple(filter(None, [_lease_obstacle(status)])), params=params)
+        return Plan(tuple(lines), tuple(filter(None, [_detach_blocker(status)])), params=params)
 
     def run(self, cluster: Cluster, params: MaxLagParameters, report: Report) -> dict[str, Any]:
         cluster.standby().set_max_lag(params.max_lag)
@@ -233,7 +233,7 @@ class DetachStandby(SiteOperation[Parameters]):
         status = cluster.standby().status()
         other = require_other_site(status)
         require_primary(status)
-        refuse_if(_lease_obstacle(status))
+        refuse_if(_detach_blocker(status))
         line = _(
             "The replication to %s ends, and its credential and the lag limit are removed."
         ) % describe_site(other)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from brokers.embedded.engine.core.accounting import RESERVATION_CHECKS, ResourceAccount
+from brokers.embedded.engine.core.accounting import RESERVATION_TTL_CHECKS, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from tests.unit.engine.amqp.recording import Client, open_client, publish
@@ -54,7 +54,7 @@ def test_an_abandoned_message_is_evicted_for_one_that_has_waited() -> None:
     hoarder, honest = clients_sharing_memory(2, 3 * MIB)
     start_message(hoarder, 2 * MIB)
     rest = start_message(honest, 3 * MIB // 2)
-    for _ in range(RESERVATION_CHECKS + 1):
+    for _ in range(RESERVATION_TTL_CHECKS + 1):
         assert not was_closed(hoarder) or honest.connection.owner.reserved_size
         hoarder.connection.owner.usage.check()
         honest.broker.flow.admit_messages()

@@ -19,7 +19,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.mqtt import MqttState
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.mqtt import messages, topics
-from brokers.embedded.engine.core.mqtt.versions import Doubt, Version
+from brokers.embedded.engine.core.mqtt.versions import Correction, Version
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.management import mqtt
 from brokers.embedded.engine.node.cluster.rpc import Committer
@@ -96,7 +96,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
     monkeypatch.setattr(mqtt, "MAX_COPIED_BYTES", 1)
     monkeypatch.setattr(mqtt, "MAX_SCANNED_TOPICS", 2)
     monkeypatch.setattr(retained, "MAX_PAUSE_S", 0.02)
-    monkeypatch.setattr(corrections, "QUIET_MS", 0)
+    monkeypatch.setattr(corrections, "CORRECTION_DELAY_MS", 0)
     monkeypatch.setattr(corrections, "MIN_PAUSE_S", 0.02)
     monkeypatch.setattr(wills, "MIN_PAUSE_S", 0.02)
     monkeypatch.setattr(wills, "MAX_PAUSE_S", 0.04)
@@ -283,7 +283,7 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
 
 
 @pytest.mark.parametrize(
-    ("options", "doubt_age_ms", "is_live", "count"),
+    ("options", "correction_age_ms", "is_live", "count"),
     [
         (1, 0, True, 2),
         (1, 60_000, True, 1),
@@ -291,19 +291,19 @@ def test_a_delayed_will_does_not_replace_a_newer_value(
         (2, 0, False, 2),
         (1 | messages.NO_LOCAL, 0, True, 0),
     ],
-    ids=["corrected", "published after the doubt", "QoS 2", "QoS 2 after a page", "No Local"],
+    ids=["corrected", "published after the correction", "QoS 2", "QoS 2 after a page", "No Local"],
 )
 def test_a_correction_repeats_no_more_than_it_may(
-    run: Callable[[Scenario], None], options: int, doubt_age_ms: int, is_live: bool, count: int
+    run: Callable[[Scenario], None], options: int, correction_age_ms: int, is_live: bool, count: int
 ) -> None:
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         client = Client(node)
         client.send(CODEC.subscribe(1, ["a"], options) + CODEC.publish("a", b"own", 2, 1, True, False))
         await until(lambda: client.get(Type.PUBREC))
-        doubt = Doubt(Version(1, "other-1"), node.clock.now() - doubt_age_ms, is_live)
+        correction = Correction(Version(1, "other-1"), node.clock.now() - correction_age_ms, is_live)
         session_id = get_state(node).sessions["c"].id
         command = api.CorrectRetained(
-            vhost="/", name=topics.RETAINED_QUEUE, key=b"a".hex(), doubt=doubt, sessions=[session_id]
+            vhost="/", name=topics.RETAINED_QUEUE, key=b"a".hex(), doubt=correction, sessions=[session_id]
         )
         assert not await node.calls.call_node(node.local.me.id, command)
         await Client(node, "other").retain("a", b"end")

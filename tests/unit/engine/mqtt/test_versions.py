@@ -1,4 +1,4 @@
-"""The order of retained messages, and the doubts of a session queue."""
+"""The order of retained messages, and the corrections of a session queue."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_newer_value_replaces_the_older_one(version: Version, current: Versi
 
 
 @pytest.mark.parametrize(
-    ("versions", "is_live", "has_doubt"),
+    ("versions", "is_live", "is_uncertain"),
     [
         ([Version(NOW, "a", 1), Version(NOW, "a", 2)], True, False),
         ([Version(NOW - 5000, "a"), Version(NOW, "b")], True, False),
@@ -42,14 +42,14 @@ def test_the_newer_value_replaces_the_older_one(version: Version, current: Versi
         ([Version(NOW - 1, "a"), Version(NOW, "b", 1), Version(NOW, "b", 2)], True, True),
     ],
 )
-def test_only_a_late_or_contested_last_message_causes_a_doubt(
-    versions: list[Version], is_live: bool, has_doubt: bool
+def test_only_a_late_or_contested_last_message_causes_a_correction(
+    versions: list[Version], is_live: bool, is_uncertain: bool
 ) -> None:
     order = RetainedOrder()
     for version in versions:
         for session in (b"first", b"second"):
             order.on_copy(b"topic", session, version, NOW, is_live)
-    assert list(order.doubts.values()) == [(versions[-1], NOW, is_live)] * 2 * has_doubt
+    assert list(order.corrections.values()) == [(versions[-1], NOW, is_live)] * 2 * is_uncertain
 
 
 def test_only_recent_topics_and_deletions_are_remembered() -> None:

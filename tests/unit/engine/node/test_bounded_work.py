@@ -445,7 +445,7 @@ def test_a_restart_does_not_repeat_a_postponed_auto_delete(run: Run, monkeypatch
 def test_a_closed_connection_gets_no_delivery_while_its_consumers_wait_to_be_released(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("brokers.embedded.engine.node.listeners.broker.MAX_PROMPT_RELEASES", 0)
+    monkeypatch.setattr("brokers.embedded.engine.node.listeners.broker.MAX_INLINE_CONSUMER_RELEASES", 0)
 
     async def scenario(broker: Broker) -> None:
         client, deferred = await broker.connect(), list[Callable[[], None]]()

@@ -290,7 +290,7 @@ def test_many_publishers_of_a_full_queue_wait_until_it_is_abandoned(
         assert all(client.socket.connection.is_running for client in publishers)
         await until(lambda: broker.node.alarms.congested_vhosts)
 
-        monkeypatch.setattr(backpressure, "RESTRICTED_ABANDONED_AFTER_S", 0)
+        monkeypatch.setattr(backpressure, "RESTRICTED_STALLED_AFTER_S", 0)
         client = await connect(broker)
         await check_confirmed(client, "other", is_durable=True)
         client.send(publish(1, BODY))

@@ -40,7 +40,7 @@ def test_newest_records_survive_when_the_ring_wraps(tmp_path: Path) -> None:
     lineage = Lineage(tmp_path, UnsyncedDisk(), ZERO_POSITION)
     size = (tmp_path / FILE_NAME).stat().st_size
     for boot in range(1, MAX_RECORDS + 10):
-        lineage.supersede(boot)
+        lineage.mark_loss_recorded(boot)
     lineage.add_running(5000)
     lineage = Lineage(tmp_path, Disk(), (7, 0))
     assert lineage.contains(5000, (7, 0))

@@ -17,7 +17,7 @@ from brokers.embedded.engine.control.listing import Listing
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.embedded.engine.control.mqtt_rows import MqttSession, MqttSessionDetails
 from brokers.embedded.engine.core.metadata.mqtt import Subscription
-from brokers.embedded.engine.core.mqtt.versions import Doubt, Version
+from brokers.embedded.engine.core.mqtt.versions import Correction, Version
 
 
 @declare("await_retained", "read", "called node")
@@ -43,7 +43,7 @@ class CorrectRetained(QueueCommand[list[str]]):
     """
 
     key: str
-    doubt: Doubt
+    doubt: Correction
     sessions: Sequence[str]
 
 

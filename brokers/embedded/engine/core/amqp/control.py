@@ -140,14 +140,14 @@ def parse_credentials(mechanism: str, response: bytes) -> tuple[str, str]:
 def _parse_plain(response: bytes) -> tuple[str, str]:
     parts = response.split(b"\0")
     if len(parts) != 3:
-        raise _invalid_response("PLAIN", "it must have three parts separated by NUL octets")
+        raise _invalid_response("PLAIN", "the response must have three parts separated by NUL octets")
     identity, raw_user, raw_password = parts
     if identity not in (b"", raw_user):
         raise _invalid_response("PLAIN", "acting as another user is not supported")
     try:
         return raw_user.decode(), raw_password.decode()
     except UnicodeDecodeError as exc:
-        raise _invalid_response("PLAIN", "it is not UTF-8") from exc
+        raise _invalid_response("PLAIN", "the response is not UTF-8") from exc
 
 
 def _parse_amqplain(response: bytes) -> tuple[str, str]:
@@ -155,7 +155,7 @@ def _parse_amqplain(response: bytes) -> tuple[str, str]:
     table, _ = decode_table(encoded_table, 0, len(encoded_table))
     user, password = table.get("LOGIN"), table.get("PASSWORD")
     if not isinstance(user, str) or not isinstance(password, str):
-        raise _invalid_response("AMQPLAIN", "it is missing the LOGIN or PASSWORD field")
+        raise _invalid_response("AMQPLAIN", "the response is missing the LOGIN or PASSWORD field")
     return user, password
 
 

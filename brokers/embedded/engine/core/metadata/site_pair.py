@@ -108,14 +108,14 @@ def react(
     if other.epoch > site.epoch or loses_tie:
         changes["epoch"] = other.epoch
         if site.role == "standby" or (site.role == "demoted" and other.switchover == site.switchover):
-            changes |= {"role": "standby", "switchover": "", **_adopt_limit(other)}
+            changes |= {"role": "standby", "switchover": "", **_adopt_lag_limit(other)}
         else:
             changes |= _FENCED
     elif other.epoch == site.epoch:
         if site.role == "demoted" and other.declined_switchover == site.switchover:
             changes |= cancel_switchover(site)
         elif site.role == "standby" and other.role in SOURCE_ROLES and is_current:
-            changes |= _adopt_limit(other)
+            changes |= _adopt_lag_limit(other)
         elif site.role == "primary" and other.role == "standby":
             changes["is_alone"] = False
             is_known = (other.limit_version, other.max_lag_s) == (site.limit_version, site.max_lag_s)
@@ -125,7 +125,7 @@ def react(
     return _differences(site, changes)
 
 
-def _adopt_limit(primary: SiteReport) -> Changes:
+def _adopt_lag_limit(primary: SiteReport) -> Changes:
     """Make the standby assume the longest lag limit that the primary uses or may start to use."""
     lease_s = max(primary.lease_s or inf, primary.max_lag_s or inf)
     return {
@@ -237,7 +237,7 @@ def demote(site: Site, now: int) -> Changes:
     return {"role": "demoted", "synced_at": now}
 
 
-def is_handed_over(site: Site, primary: SiteReport) -> bool:
+def has_primary_stopped(site: Site, primary: SiteReport) -> bool:
     """Return whether the primary has stopped for a switchover that this standby has not declined."""
     return primary.role == "demoted" and primary.switchover != site.declined_switchover
 

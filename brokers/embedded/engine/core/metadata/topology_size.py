@@ -30,7 +30,7 @@ MAX_USER_ROOM_FACTOR = 8
 """One user's MQTT sessions may be this many times as large as the topology space left for other users."""
 QUEUE_BYTES, EXCHANGE_BYTES, BINDING_BYTES, POLICY_BYTES = 1400, 400, 100, 150
 """The usual size of a row without its names and its table."""
-WORD_BYTES, FREE_WORDS = 400, 8
+WORD_BYTES, UNCHARGED_WORDS = 400, 8
 """Added for each word of a binding key after the first few, because each word is a node of a topic trie."""
 VALUE_BYTES = 16
 """Added for each value of a table, because small values need far more time and memory than their JSON suggests."""
@@ -43,7 +43,7 @@ def measure_resource(resource: QueueInfo | Exchange | Binding) -> int:
     """Return the size of a queue, exchange or binding in bytes, without its policies."""
     if isinstance(resource, Binding):
         names = resource.vhost, resource.source, resource.destination, resource.routing_key
-        word_bytes = WORD_BYTES * max(0, resource.routing_key.count(".") + 1 - FREE_WORDS)
+        word_bytes = WORD_BYTES * max(0, resource.routing_key.count(".") + 1 - UNCHARGED_WORDS)
         return BINDING_BYTES + len(to_compact_json(names)) + word_bytes + _measure_table(resource.arguments)
     size = len(to_compact_json((resource.vhost, resource.name)))
     if isinstance(resource, Exchange):

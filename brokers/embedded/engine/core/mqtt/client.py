@@ -266,7 +266,7 @@ class MqttFrontEnd:
         if len(request.client_id.encode()) > MAX_CLIENT_ID_BYTES or request.client_id.startswith(reserved):
             raise MqttError(
                 Reason.CLIENT_IDENTIFIER_NOT_VALID,
-                f"a client ID may have {MAX_CLIENT_ID_BYTES} bytes, "
+                f"a client ID may have at most {MAX_CLIENT_ID_BYTES} bytes, "
                 f"and must not start with {' or '.join(reserved)}",
             )
         self.client_id = connection.client_id = request.client_id or f"mqtt-{connection.settings.token()}"
@@ -598,7 +598,7 @@ class MqttFrontEnd:
                 raise packets.protocol_error("a shared subscription cannot have the No Local option")
             if len(filters) == MAX_FILTERS_PER_PACKET:
                 raise MqttError(
-                    Reason.QUOTA_EXCEEDED, f"a packet may have {MAX_FILTERS_PER_PACKET} topic filters"
+                    Reason.QUOTA_EXCEEDED, f"a packet may have at most {MAX_FILTERS_PER_PACKET} topic filters"
                 )
             filters.append((topic_filter, options))
         return filters

@@ -48,7 +48,7 @@ IS_CORRECTION: Final = 0x20
 """Set with ``IS_RETAINED_COPY`` if the copy is resent because the session may have an outdated value."""
 
 _MAX_SHORT_BYTES, _MAX_BINARY_BYTES = 255, 0xFFFF
-_MAX_TWICE_BYTES: Final = 16 << 10
+_MAX_DUPLICATED_BYTES: Final = 16 << 10
 """Larger user properties are not stored in both forms, because an AMQP consumer needs the header in one frame."""
 
 
@@ -59,7 +59,7 @@ def to_header(qos: int, properties: Properties, extra: Table, body_size: int, no
     plain = {name: value for name, value in reversed(pairs) if _is_user_header(name)}
     if (
         len(plain) == len(pairs)
-        or sum(len(text.encode()) for pair in pairs for text in pair) <= _MAX_TWICE_BYTES
+        or sum(len(text.encode()) for pair in pairs for text in pair) <= _MAX_DUPLICATED_BYTES
     ):
         headers |= {name: plain[name] for name, _ in pairs if name in plain}
     if len(plain) < len(pairs):

@@ -208,7 +208,7 @@ class Reader:
         """Read encoded properties without their length."""
         if (size := self.read_integer(0)) > MAX_CONTROL_PACKET_BYTES:
             raise MqttError(
-                Reason.PACKET_TOO_LARGE, f"properties may have {MAX_CONTROL_PACKET_BYTES} bytes, not {size}"
+                Reason.PACKET_TOO_LARGE, f"properties of {size} bytes exceed {MAX_CONTROL_PACKET_BYTES}"
             )
         return self.read(size)
 

@@ -216,7 +216,7 @@ class Publishes:
         if alias is not None:
             limit = self._client.service.settings.max_topic_aliases
             if not 0 < alias <= limit:
-                raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"topic alias {alias} is not from 1 to {limit}")
+                raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"topic alias {alias} is outside 1 to {limit}")
             if not topic and alias not in self._aliases:
                 raise packets.protocol_error(f"topic alias {alias} is not defined")
             topic = self._aliases[alias] = topic or self._aliases[alias]

@@ -1,8 +1,8 @@
 """The order of a topic's retained messages. See decision 0133.
 
 The queue of the retained messages keeps the value that ``Version.replaces`` selects. Subscribers get their messages
-through other queues, possibly in another order. Each queue's leader therefore notes its *doubts* that a session has
-ended with that value, and ``node.mqtt.corrections`` resolves them.
+through other queues, possibly in another order. If a session may have ended with another value, its queue's leader
+records a *correction*, and ``node.mqtt.corrections`` resends the current value if it differs.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ VERSION_HEADER: Final = "x-mqtt-version"
 WILL_SEQUENCE: Final = 1 << 62
 MAX_SKEW_MS: Final = 500
 """The max clock skew between nodes. Timestamps that are closer than this do not give a reliable order."""
-MAX_DOUBT_AGE_MS: Final = 60_000
+MAX_CORRECTION_AGE_MS: Final = 60_000
 """A new leader assumes that its predecessor has sent the corrections for messages older than this."""
-MAX_TOPICS, MAX_DOUBTS = 16_384, 65_536
+MAX_TOPICS, MAX_CORRECTIONS = 16_384, 65_536
 ITEM_BYTES: Final = 500
 """The memory in bytes of one tracked topic or pending correction."""
 
@@ -51,12 +51,12 @@ class Version(NamedTuple):
     def to_headers(self) -> Table:
         return {RETAINED_AT_HEADER: self.at, VERSION_HEADER: list(self[1:])}
 
-    def has_source_of(self, other: Version) -> bool:
+    def has_same_source(self, other: Version) -> bool:
         return self.connection == other.connection != ""
 
     def follows(self, other: Version, skew_ms: int = 0) -> bool:
         """Return whether this is ``other`` or a later message, even if the clocks differ by ``skew_ms``."""
-        if self.has_source_of(other):
+        if self.has_same_source(other):
             return self.sequence >= other.sequence
         return self == other or self.at - skew_ms - (self.sequence == WILL_SEQUENCE) >= other.at
 
@@ -67,10 +67,10 @@ class Version(NamedTuple):
         """Return whether this message is newer than ``current``. One that arrived promptly counts as newer."""
         if self.sequence == current.sequence == WILL_SEQUENCE:
             return True  # One node sends all wills, so the subscribers of a shared topic have this order too.
-        return self.follows(current) or not (self.has_source_of(current) or self.is_late(stored_at))
+        return self.follows(current) or not (self.has_same_source(current) or self.is_late(stored_at))
 
 
-class Doubt(NamedTuple):
+class Correction(NamedTuple):
     seen: Version
     """The version of the session's last message."""
     stored_at: int
@@ -82,7 +82,7 @@ class _Topic(NamedTuple):
     version: Version
     stored_at: int
     is_deleted: bool = False
-    rival_at: int = 0
+    conflict_at: int = 0
     """The time of the latest message that has another source than ``version``."""
 
 
@@ -91,9 +91,9 @@ class RetainedOrder:
 
     def __init__(self) -> None:
         self.now = 0
-        self.on_doubt: Callable[[RetainedOrder], None] = lambda order: None
+        self.on_correction: Callable[[RetainedOrder], None] = lambda order: None
         self.topics: OrderedDict[bytes, _Topic] = OrderedDict()
-        self.doubts: OrderedDict[tuple[bytes, bytes], Doubt] = OrderedDict()
+        self.corrections: OrderedDict[tuple[bytes, bytes], Correction] = OrderedDict()
         """The pending corrections by routing key and session, oldest first.
 
         An empty session stands for those that have subscribed while the message was on its way.
@@ -101,29 +101,30 @@ class RetainedOrder:
 
     @property
     def memory_bytes(self) -> int:
-        return ITEM_BYTES * (len(self.topics) + len(self.doubts))
+        return ITEM_BYTES * (len(self.topics) + len(self.corrections))
 
     def on_value(self, key: bytes, version: Version, stored_at: int, is_deleted: bool) -> None:
         """Handle a new value in the queue of the retained messages."""
         self._store_topic(key, _Topic(version, stored_at, is_deleted))
         # A new subscription waits for the messages in transit, but only for this long.
-        self._set_doubt(key, b"", Doubt(version, stored_at), 0 < version.routed_at < stored_at - MAX_SKEW_MS)
+        is_late = 0 < version.routed_at < stored_at - MAX_SKEW_MS
+        self._set_correction(key, b"", Correction(version, stored_at), is_late)
 
     def on_copy(self, key: bytes, session: bytes, version: Version, stored_at: int, is_live: bool) -> None:
         """Handle a message in a session queue. ``is_live`` is false for a copy of a stored retained message."""
-        newest, _, _, rival_at = self.topics.get(key) or _Topic(version, stored_at)
-        if version != newest and not version.has_source_of(newest):
-            rival_at = max(rival_at, min(version.at, newest.at))
+        newest, _, _, conflict_at = self.topics.get(key) or _Topic(version, stored_at)
+        if version != newest and not version.has_same_source(newest):
+            conflict_at = max(conflict_at, min(version.at, newest.at))
         is_newest = version.follows(newest)
-        self._store_topic(key, _Topic(version if is_newest else newest, stored_at, rival_at=rival_at))
-        is_contested = not is_newest or version.at < rival_at + MAX_SKEW_MS
-        has_doubt = is_contested or (is_live and version.is_late(stored_at))
-        self._set_doubt(key, session, Doubt(version, stored_at, is_live), has_doubt)
+        self._store_topic(key, _Topic(version if is_newest else newest, stored_at, conflict_at=conflict_at))
+        is_contested = not is_newest or version.at < conflict_at + MAX_SKEW_MS
+        is_uncertain = is_contested or (is_live and version.is_late(stored_at))
+        self._set_correction(key, session, Correction(version, stored_at, is_live), is_uncertain)
 
     def forget_old_topics(self, now: int) -> None:
         """Forget the topics without recent messages. Keep deleted ones, because nothing else records a deletion."""
         for key, topic in list(self.topics.items()):
-            if topic.stored_at < now - MAX_DOUBT_AGE_MS and not topic.is_deleted:
+            if topic.stored_at < now - MAX_CORRECTION_AGE_MS and not topic.is_deleted:
                 del self.topics[key]
 
     def _store_topic(self, key: bytes, topic: _Topic) -> None:
@@ -132,13 +133,13 @@ class RetainedOrder:
         if len(self.topics) > MAX_TOPICS:
             self.topics.popitem(last=False)
 
-    def _set_doubt(self, key: bytes, session: bytes, doubt: Doubt, has_doubt: bool) -> None:
-        self.doubts.pop((key, session), None)
-        if has_doubt and doubt.stored_at > self.now - MAX_DOUBT_AGE_MS:
-            self.add_doubt(key, session, doubt)
-            self.on_doubt(self)
+    def _set_correction(self, key: bytes, session: bytes, correction: Correction, is_uncertain: bool) -> None:
+        self.corrections.pop((key, session), None)
+        if is_uncertain and correction.stored_at > self.now - MAX_CORRECTION_AGE_MS:
+            self.add_correction(key, session, correction)
+            self.on_correction(self)
 
-    def add_doubt(self, key: bytes, session: bytes, doubt: Doubt) -> None:
-        self.doubts.setdefault((key, session), doubt)
-        if len(self.doubts) > MAX_DOUBTS:
-            self.doubts.popitem(last=False)
+    def add_correction(self, key: bytes, session: bytes, correction: Correction) -> None:
+        self.corrections.setdefault((key, session), correction)
+        if len(self.corrections) > MAX_CORRECTIONS:
+            self.corrections.popitem(last=False)

@@ -32,7 +32,7 @@ MAX_LONG = 2**63 - 1
 
 MAX_SEGMENT_BYTES = 3_000_000_000
 MIN_RATE, MAX_RATE = 0.001, 1_000_000
-RATE_EXPECTATION = f"a number of messages per second from {MIN_RATE} to {MAX_RATE}"
+VALID_RATES_TEXT = f"a number of messages per second from {MIN_RATE} to {MAX_RATE}"
 MAX_BREAKER_WINDOW = 1000
 
 _DECIMAL = re.compile(r"[0-9]{1,12}(\.[0-9]{1,12})?")
@@ -177,7 +177,7 @@ def parse_rate(value: object) -> float | None:
 
 
 def _delivery_rate(value: object) -> str | None:
-    return f"it must be {RATE_EXPECTATION}" if parse_rate(value) is None else None
+    return f"it must be {VALID_RATES_TEXT}" if parse_rate(value) is None else None
 
 
 def _positive_integer_up_to(limit: int) -> Validator:

@@ -83,7 +83,7 @@ class UnreadyBytes:
         self.overestimate = 0
         """The number of bytes by which ``QueueState.bytes`` exceeds the real size.
 
-        Removing messages by exact size keeps it.
+        It stays the same when messages are removed with their exact size.
         """
         self.uncounted: IntervalSet | None = None
         """The messages that a recount of the ready bytes has yet to read. None if no recount has started."""

@@ -208,7 +208,7 @@ class GroupScheduler:
             if not self._has_work_budget():
                 return False
             if self._claimed:
-                self._inherit(*self._claimed.popleft())
+                self._process_claimed(*self._claimed.popleft())
             elif self._returned:
                 first, end, to_back = self._returned.popleft()
                 if end - first > STEP_MESSAGES:
@@ -218,7 +218,7 @@ class GroupScheduler:
                 self._process_removed()
         return True
 
-    def _inherit(self, first: int, end: int) -> None:
+    def _process_claimed(self, first: int, end: int) -> None:
         run = next(self._held.runs(first, end), None)
         if run is None:
             return
@@ -240,7 +240,7 @@ class GroupScheduler:
         if head is not None:
             self.on_taken(head, head + 1)
 
-    def _end_inheritance(self, first: int, end: int) -> None:
+    def _release_inherited(self, first: int, end: int) -> None:
         for position in range(first, end):
             if position in self._inherited and position not in self._held:
                 key = self._inherited.pop(position)
@@ -253,7 +253,7 @@ class GroupScheduler:
     def _process_returned(self, first: int, end: int, to_back: bool) -> None:
         self._work_left -= 8 * (end - first)
         if self._inherited:
-            self._end_inheritance(first, end)
+            self._release_inherited(first, end)
         state = self._state
         for position in range(first, min(end, self._cursor)):
             key = self._head_keys.get(position, NO_GROUP)
@@ -274,7 +274,7 @@ class GroupScheduler:
                 end = first + STEP_MESSAGES
             budget -= end - first
             if self._inherited:
-                self._end_inheritance(first, end)
+                self._release_inherited(first, end)
             for position in range(first, end):
                 key = head_keys.pop(position, NO_GROUP)
                 if key in self._waiting:

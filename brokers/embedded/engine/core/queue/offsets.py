@@ -16,7 +16,7 @@ MAX_JUMPS: Final = 128
 MIN_JUMP_OFFSET: Final = 1 << 48
 """The lowest offset after a jump. Ordinary publishing never reaches it."""
 MAX_LOST_OFFSETS: Final = 1_000_000
-"""An offset more than this far past the end may come from a jump that only the other site has made."""
+"""An offset more than this far past the end may belong to a lost history, after a jump unknown here."""
 
 Jumps = list[tuple[int, int]]
 """The gaps in a stream's offsets (*jumps*): the position and offset of the first message after each."""

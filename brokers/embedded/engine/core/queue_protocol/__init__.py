@@ -2,7 +2,7 @@
 
 Terms used in this package:
 
-- proxy: the proxy for one queue on one node (``QueueProxy``). The leader may be on the same node.
+- proxy: the stand-in for one queue on one node (``QueueProxy``). The leader may be on the same node.
 - position: the sequence number of a message in its queue. A run is a range ``[first, end)`` of positions.
 - settle: acknowledge, reject or requeue a delivery.
 - holder: a consumer that gets no more deliveries but still has unacked messages (a canceled consumer, or a

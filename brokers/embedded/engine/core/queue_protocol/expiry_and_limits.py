@@ -96,7 +96,7 @@ class ExpiryAndLimits:
         """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
         self.is_over_share = False
         """True while a replica exceeds its share of the memory. The node sets it, and must then run the leader."""
-        self.forgets_keys = False
+        self.should_drop_keys = False
         """True after a purge. Unexpired deduplication keys are then removed too, if they use too much memory."""
         self.revoked: list[ConsumerState] = []
         """The consumers that ``RecipientIndex.enforce_limits`` has ended, which the leader must notify."""
@@ -252,10 +252,10 @@ class ExpiryAndLimits:
         """
         return self.is_over_share and self._dispatcher.parked.size > MIN_HELD_RETRIES
 
-    def take_key_entry(self, now: int) -> bytes | None:
+    def take_key_expiry_entry(self, now: int) -> bytes | None:
         """Return a log entry that expires deduplication keys, for use while no publishes arrive to expire them."""
-        expired = self._state.keys.find_expired(NEVER_EXPIRES if self.forgets_keys else now)
-        self.forgets_keys &= expired is not None
+        expired = self._state.keys.find_expired(NEVER_EXPIRES if self.should_drop_keys else now)
+        self.should_drop_keys &= expired is not None
         return None if expired is None else entries.encode_expire_keys(*expired)
 
     @property

@@ -368,7 +368,7 @@ class QueueLeader:
         if self.deliveries.advance_watermark(now, piggyback=piggyback):
             others.append(self.deliveries.watermark_entry())
         is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
-        if is_idle and (keys := self.limits.take_key_entry(now)) is not None:
+        if is_idle and (keys := self.limits.take_key_expiry_entry(now)) is not None:
             others.append(keys)
         if (gate := self.gate.take_entry()) is not None:
             others.append(gate)

@@ -1,6 +1,6 @@
 """The client side of the queue protocol: one node's proxy for one queue.
 
-This proxy (the *proxy*) retains every batch and settlement until the leader reports it as committed, and resends
+The proxy retains every batch and settlement until the leader reports it as committed, and resends
 them to the next leader. Clients therefore see a leader change only as a pause.
 """
 

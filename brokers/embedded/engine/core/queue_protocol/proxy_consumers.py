@@ -32,7 +32,7 @@ WINDOW_MESSAGES: Final = 1024
 """Maximum number of messages in transit to a consumer that has no prefetch limit."""
 
 MIN_WINDOW_BYTES: Final = 16 << 10
-WINDOW_ROOM_DIVISOR: Final = 8
+MEMORY_TO_WINDOW_RATIO: Final = 8
 """The consumers of a virtual host together may have about 1/N of its remaining memory in transit."""
 
 MAX_TRANSLATED_BYTES: Final = 128 << 10
@@ -153,7 +153,7 @@ class ProxyConsumers:
     def _resize_window(self, proxied: ProxyConsumer) -> int:
         """Adapt a consumer's window to its virtual host's memory, and return the change in bytes."""
         usage, previous = self._proxy.publishes.backlog.usage, proxied.window_bytes
-        share = usage.room // (WINDOW_ROOM_DIVISOR * max(1, usage.consumer_count))
+        share = usage.room // (MEMORY_TO_WINDOW_RATIO * max(1, usage.consumer_count))
         proxied.window_bytes = max(MIN_WINDOW_BYTES, min(WINDOW_BYTES, share))
         return proxied.window_bytes - previous
 

@@ -114,7 +114,7 @@ class QueueCommands:
             self._serve_prepare(node, m.Prepare(self._group, message.request), now)
         else:
             self.purges.append((node, message.request, prepared[0], 0))
-            self._limits.forgets_keys = self._limits.is_over_share
+            self._limits.should_drop_keys = self._limits.is_over_share
 
     def process_purges(self) -> bool:
         """Continue the purges in progress. Return whether work remains for another event loop iteration."""

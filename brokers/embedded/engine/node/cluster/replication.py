@@ -388,7 +388,7 @@ class Replication:
     def _on_loss_recorded(self, boot: int) -> None:
         try:
             if boot:
-                self.log.lineage.supersede(boot)
+                self.log.lineage.mark_loss_recorded(boot)
         except OSError as error:
             self._on_failure(error)
         self._unrecorded_losses -= 1

@@ -52,7 +52,7 @@ STOP_READING_ABOVE_BYTES = 64 << 20
 """Above this many unsent bytes, or its share of the memory, the node also stops reading from the socket."""
 READ_BYTES_RANGE = 4 << 10, 256 << 10
 """Reads are smaller when memory is low, because thousands of sockets can be readable at once."""
-READS_PER_FREE_MEMORY = 64
+FREE_MEMORY_TO_READ_SIZE_RATIO = 64
 LINGER_TIMEOUT_S = 3.0
 """Time for a client to read the final frames and close its side. RabbitMQ allows 30 s."""
 
@@ -189,7 +189,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         memory = self._broker.memory
-        size = (memory.capacity - memory.used) // READS_PER_FREE_MEMORY
+        size = (memory.capacity - memory.used) // FREE_MEMORY_TO_READ_SIZE_RATIO
         return _read_buffer if size >= READ_BYTES_RANGE[1] else _read_buffer[: max(READ_BYTES_RANGE[0], size)]
 
     def buffer_updated(self, nbytes: int) -> None:

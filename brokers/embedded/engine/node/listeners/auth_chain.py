@@ -177,7 +177,7 @@ class AuthChain:
         if authn == "internal":
             tags = () if await self._check_internal(attempt) else None
         elif authn != "oauth2":
-            tags = await self._ask_http(attempt, user, authn)
+            tags = await self._ask_http_backend(attempt, user, authn)
         elif connection is not None and tokens is not None and tokens.is_token(attempt.password):
             checked = asyncio.Event()
             tokens.accept(connection, attempt.password, lambda is_accepted: checked.set())
@@ -191,7 +191,7 @@ class AuthChain:
         if backend in ("internal", "oauth2"):
             return True
         # As in RabbitMQ, an HTTP backend that only authorizes must accept the login too, but adds no tags.
-        if authz.endswith("http") and await self._ask_http(attempt, user, authz) is None:
+        if authz.endswith("http") and await self._ask_http_backend(attempt, user, authz) is None:
             return False
         attempt.client.account = self.create_account(
             user, backend, tags, attempt.client.peer, attempt.client_id
@@ -210,7 +210,7 @@ class AuthChain:
         attempt.is_wrong |= not is_correct
         return is_correct
 
-    async def _ask_http(self, attempt: _Attempt, user: str, name: str) -> list[str] | None:
+    async def _ask_http_backend(self, attempt: _Attempt, user: str, name: str) -> list[str] | None:
         """Return the user's tags, or None if the login is not accepted."""
         if not user or len(user) > MAX_NAME_CHARS or not user.isprintable():
             return None

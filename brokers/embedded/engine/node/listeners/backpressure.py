@@ -31,7 +31,7 @@ NOTIFY_AFTER_S = 3.0
 """Publishers receive ``connection.blocked`` when a stalled proxy has had no leader for this long."""
 PROXY_BACKLOG_FRACTION = 1 / 16
 """Backlog at which a stalled proxy throttles its publishers, as a fraction of ``Alarms.throttle_bytes``."""
-SLOW_PROXIES_FACTOR = 4
+EXEMPT_BACKLOG_FACTOR = 4
 """Limit on a virtual host's backlog that is exempt from its throttle, as a multiple of ``Alarms.throttle_bytes``.
 
 It applies to stalled proxies that have a leader. Beyond it, the disks are slow for many publishers, and all of them
@@ -40,9 +40,9 @@ have to wait.
 UNAVAILABLE_MEMORY_FRACTION = 0.25
 """Fraction of the memory limit for the backlog of proxies without a leader. Clients that reconnect are not bounded
 by throttling, so publishes beyond this are rejected. A virtual host's restricted queues may have half as much."""
-RESTRICTED_ABANDONED_AFTER_S = 30.0
-"""Beyond that half, all publishers of the virtual host wait if one of its restricted queues has accepted messages
-within this time. Otherwise, publishes to these queues are rejected, so that its other queues keep working."""
+RESTRICTED_STALLED_AFTER_S = 30.0
+"""The time without progress after which a virtual host's restricted queues reject publishes that exceed their
+memory limit, so that its other queues keep working. Until then, all publishers of the virtual host wait."""
 RESTRICTED_NOTIFY_AFTER_S = 0.5
 """Publishers receive ``connection.blocked`` only when a queue has refused their messages for this long."""
 
@@ -145,7 +145,7 @@ class QueueBackpressure:
             for proxy in self._stalled
             if proxy.publishes.restriction
             and proxy.publishes.backlog.usage.name in full
-            and now - self._backlogs[proxy].progress_at < RESTRICTED_ABANDONED_AFTER_S
+            and now - self._backlogs[proxy].progress_at < RESTRICTED_STALLED_AFTER_S
         }
         self._rejecting_vhosts = full - self._alarms.congested_vhosts.keys()
 
@@ -170,7 +170,7 @@ class QueueBackpressure:
             else:
                 slow[backlog] += publishes.backlog_bytes
                 slow_sent[backlog] += publishes.sent_bytes
-        limit = SLOW_PROXIES_FACTOR * self._alarms.throttle_bytes
+        limit = EXEMPT_BACKLOG_FACTOR * self._alarms.throttle_bytes
         for backlog, size in total.items():
             backlog.exempt_bytes = size - max(0, slow[backlog] - limit)
             backlog.exempt_sent_bytes -= max(0, slow_sent[backlog] - limit)

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.shares import Shares
 
 
-MAX_PROMPT_RELEASES = 1000
+MAX_INLINE_CONSUMER_RELEASES = 1000
 """The channels of a closed connection are released at once if they have at most this many consumers."""
 
 CAPABILITIES = {
@@ -299,7 +299,7 @@ class NodeBroker:
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         release = partial(self.subscriptions.release, channel, consumers)
-        if channel.connection.is_released and len(consumers) > MAX_PROMPT_RELEASES:
+        if channel.connection.is_released and len(consumers) > MAX_INLINE_CONSUMER_RELEASES:
             for consumer in consumers:
                 consumer.needs_delivery_check = True  # The closed channel then leaves deliveries unsettled.
             self.slice.run(release, vhost=channel.connection.vhost)

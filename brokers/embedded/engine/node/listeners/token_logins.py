@@ -120,9 +120,9 @@ class TokenLogins:
         # The name appears in user_id, limits, listings and traces, where it must mean exactly one user.
         is_taken = token.user in self._metadata.state.users and "oauth2/internal" not in env.MQ_AUTH_BACKENDS
         if token.user == CONSOLE_USER or is_taken:
-            raise InvalidToken(f"its user name '{token.user}' belongs to an internal user")
+            raise InvalidToken(f"the token's user name '{token.user}' belongs to an internal user")
         if previous is not None and (token.user, token.subject) != (previous.user, previous.subject):
-            raise InvalidToken(f"it belongs to a different user than the connection's, '{previous.user}'")
+            raise InvalidToken(f"the token is for a different user than the connection's, '{previous.user}'")
 
     def _watch_expiry(self, connection: ClientConnection, token: Token) -> None:
         remaining_s = token.expires_at - time.time()
@@ -137,11 +137,11 @@ class TokenLogins:
 def read_key_id(encoded: str, settings: OAuthSettings) -> str | None:
     """Return the ID of the key that the token claims to be signed with. Raises ``InvalidToken``."""
     if len(encoded) > MAX_TOKEN_BYTES or not _JWT.fullmatch(encoded):
-        raise InvalidToken(f"it is not a signed JWT of at most {MAX_TOKEN_BYTES} bytes")
+        raise InvalidToken(f"the token is not a signed JWT of at most {MAX_TOKEN_BYTES} bytes")
     try:
         header = jwt.get_unverified_header(encoded)
     except (jwt.PyJWTError, RecursionError) as error:
-        raise InvalidToken(f"its header is malformed: {error}") from error
+        raise InvalidToken(f"the token's header is malformed: {error}") from error
     if header.get("alg") not in settings.algorithms:
         raise InvalidToken(f"algorithm {header.get('alg')!r} is not in MQ_OAUTH_ALGORITHMS")
     return header.get("kid")
@@ -164,7 +164,7 @@ def verify(encoded: str, key: SigningKey, settings: OAuthSettings) -> Token:
         # PyJWT raises TypeError when the key is of another type than the algorithm needs.
         raise InvalidToken(str(error)) from error
     if expires_at <= time.time():
-        raise InvalidToken("it has expired")
+        raise InvalidToken("the token has expired")
     names = (claims.get(claim) for claim in settings.username_claims)
     user = next((name for name in names if isinstance(name, str) and name), "")
     if not user or len(user) > MAX_USER_NAME_LENGTH or not user.isprintable():

@@ -11,7 +11,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.mqtt import get_client_id
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE
-from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Doubt, RetainedOrder, Version
+from brokers.embedded.engine.core.mqtt.versions import MAX_SKEW_MS, Correction, RetainedOrder, Version
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.node.pacing import Pacer
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
 
-QUIET_MS = 2 * MAX_SKEW_MS
+CORRECTION_DELAY_MS = 2 * MAX_SKEW_MS
 """The delay before a correction, because the topic's next message usually makes it unnecessary."""
 BATCH_SIZE: Final = 64
 MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
@@ -27,14 +27,14 @@ MIN_PAUSE_S, MAX_PAUSE_S = 0.25, 8.0
 _log = logging.getLogger(__name__)
 
 
-async def resolve_doubts(
+async def send_all_corrections(
     cluster: ClusterComponents, retained: RetainedCopies, vhost: str, order: RetainedOrder
 ) -> None:
     """Send corrections until no session of the queue is suspected of having an outdated retained value."""
     pause_s, pacer = MIN_PAUSE_S, Pacer()
-    while order.doubts and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
-        quiet_at = cluster.clock.now() - QUIET_MS
-        if next(iter(order.doubts.values())).stored_at > quiet_at or not cluster.lease.is_valid():
+    while order.corrections and (virtual_host := cluster.metadata.state.vhosts.get(vhost)) is not None:
+        quiet_at = cluster.clock.now() - CORRECTION_DELAY_MS
+        if next(iter(order.corrections.values())).stored_at > quiet_at or not cluster.lease.is_valid():
             await asyncio.sleep(MIN_PAUSE_S)
             continue
         try:  # The retained messages must have every value that the sessions have.
@@ -44,31 +44,32 @@ async def resolve_doubts(
             has_failed = True
         due = [
             item
-            for item in islice(order.doubts.items(), BATCH_SIZE * (not has_failed))
+            for item in islice(order.corrections.items(), BATCH_SIZE * (not has_failed))
             if item[1].stored_at <= quiet_at
         ]
         for subject, _ in due:
-            del order.doubts[subject]
-        sessions: dict[tuple[bytes, Doubt], list[str]] = {}
-        for (key, session), doubt in due:
+            del order.corrections[subject]
+        sessions: dict[tuple[bytes, Correction], list[str]] = {}
+        for (key, session), correction in due:
             if session:
-                sessions.setdefault((key, doubt), []).append(session.decode(errors="replace"))
+                sessions.setdefault((key, correction), []).append(session.decode(errors="replace"))
                 continue
             for trie in list(virtual_host.mqtt.tries.values()):
                 for item in trie.match((key.decode(errors="replace"),), WorkBudget(1 << 62)):
                     record = virtual_host.mqtt.sessions.get(get_client_id(item.session_id))
-                    if record is not None and record.subscribed_at > doubt.seen.subscribed_at:
-                        order.add_doubt(key, item.session_id.encode(), Doubt(Version(0), doubt.stored_at))
+                    if record is not None and record.subscribed_at > correction.seen.subscribed_at:
+                        unseen = Correction(Version(0), correction.stored_at)
+                        order.add_correction(key, item.session_id.encode(), unseen)
                 await pacer.pace()
         commands = (
-            api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), doubt=doubt, sessions=names)
-            for (key, doubt), names in sessions.items()
+            api.CorrectRetained(vhost=vhost, name=RETAINED_QUEUE, key=key.hex(), doubt=value, sessions=names)
+            for (key, value), names in sessions.items()
         )
         results = await asyncio.gather(*(_send_corrections(cluster, command) for command in commands))
-        for (key, doubt), remaining in zip(sessions, results, strict=True):
+        for (key, correction), remaining in zip(sessions, results, strict=True):
             has_failed |= bool(remaining)
             for name in remaining:
-                order.add_doubt(key, name.encode(), doubt)
+                order.add_correction(key, name.encode(), correction)
         if has_failed:
             if pause_s < MAX_PAUSE_S <= 2 * pause_s:
                 _log.warning(

@@ -187,7 +187,7 @@ class RetainedCopies:
         # The barrier does not cover subscriptions that are added while it runs. Only the first cursor has advanced.
         cursors = list(islice(feed.cursors.values(), MAX_FILTERS_PER_PAGE))
         if not all(item.has_awaited_routed for item in cursors):
-            # A message that was routed before the subscription must be stored by now, or else cause a doubt.
+            # A message that was routed before the subscription must be stored by now, or else cause a correction.
             late_at = self._scheduler.now() + 1.5 * MAX_SKEW_MS / 1000
             if not await self.await_routed(vhost):
                 await asyncio.sleep(late_at - self._scheduler.now())

@@ -31,7 +31,7 @@ from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.engine.core.routing.topic import TopicTrie
-from brokers.embedded.engine.node.mqtt.corrections import resolve_doubts
+from brokers.embedded.engine.node.mqtt.corrections import send_all_corrections
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
 from brokers.embedded.engine.node.mqtt.orphans import Orphans
 from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
@@ -109,7 +109,7 @@ class MqttSessions:
         self._declarations: dict[tuple[str, str], list[CompletionCallback]] = {}
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._doubting: set[RetainedOrder] = set()
+        self._correcting: set[RetainedOrder] = set()
         self._served_until: dict[str, int] = {}
         """The last time (ms) at which each process had a lease, by the prefix of its connection IDs."""
         self._first_checked_at = self._checked_at = 0
@@ -137,7 +137,7 @@ class MqttSessions:
                 usage = self._queues.memory.account.get_usage(info.vhost)
                 recipients.get_memory_room = lambda: usage.room
             if not leader.is_read_only:
-                recipients.order.on_doubt = partial(self._on_doubt, info.vhost)
+                recipients.order.on_correction = partial(self._on_correction, info.vhost)
 
     def _find_user(self, vhost_name: str, recipient: str) -> str:
         vhost = self.metadata.state.vhosts.get(vhost_name)
@@ -147,15 +147,15 @@ class MqttSessions:
         self._tasks.add(task := self._scheduler.loop.create_task(work))
         task.add_done_callback(self._tasks.discard)
 
-    def _on_doubt(self, vhost: str, order: RetainedOrder) -> None:
+    def _on_correction(self, vhost: str, order: RetainedOrder) -> None:
         async def resolve() -> None:
             try:
-                await resolve_doubts(self._cluster, self._retained, vhost, order)
+                await send_all_corrections(self._cluster, self._retained, vhost, order)
             finally:
-                self._doubting.remove(order)
+                self._correcting.remove(order)
 
-        if order not in self._doubting:
-            self._doubting.add(order)
+        if order not in self._correcting:
+            self._correcting.add(order)
             self.start_task(resolve())
 
     def _check_leases(self) -> None:

@@ -113,7 +113,7 @@ class Wills(Forwarder[DueWill]):
                 self._route(due, key)
             elif will not in due.vhost.mqtt.due_wills.get(due.client_id, ())[-MAX_RETRIED_WILLS:]:
                 raise precondition_failed(
-                    f"it is not among the client's {MAX_RETRIED_WILLS} latest due wills"
+                    f"the will is not among the client's {MAX_RETRIED_WILLS} latest due wills"
                 )
         except AmqpError as error:
             _log.warning("%s is dropped: %s", due, error.text)

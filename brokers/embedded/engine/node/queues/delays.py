@@ -45,7 +45,7 @@ MIN_SCHEDULE_SIZE = 1000
 """Minimum number of due times per exchange. With fewer, the log would be rescanned too often."""
 CONTINUE_DELAY_S = 0.005
 """The delay before more due messages are released, if the last time slice ended with work left."""
-RESTRICTED_BYTES_PER_MS = 10_000
+RESTRICTED_RELEASE_BYTES_PER_MS = 10_000
 RETRY_DELAY_MS = 1_000
 """Delay before a message is retried whose target is over its share."""
 
@@ -239,7 +239,7 @@ class DelayReleaser:
         if self._forwarder.must_wait(proxies):
             # Messages for other queues go first, and the pause limits how often a backlog is read in vain.
             self._schedule.add(now + RETRY_DELAY_MS, position)
-            self._restricted_until = now + len(body) // RESTRICTED_BYTES_PER_MS
+            self._restricted_until = now + len(body) // RESTRICTED_RELEASE_BYTES_PER_MS
             return
         self._forwarder.send(position, proxies, route, header, body)
 

@@ -22,8 +22,8 @@ from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBac
 Receipt = TypeVar("Receipt")
 
 MAX_IN_FLIGHT_BYTES = 8 << 20
-"""The limit of one forwarder. Those of a virtual host together may have ``VHOST_WINDOWS`` publish windows."""
-VHOST_WINDOWS: Final = 3
+"""Max bytes in flight per forwarder. A virtual host may have ``MAX_WINDOWS_PER_VHOST`` publish windows in total."""
+MAX_WINDOWS_PER_VHOST: Final = 3
 MESSAGE_OVERHEAD_BYTES: Final = 8 << 10
 """Limits small messages to 1,024 in flight, which is the number that a failover can duplicate."""
 TARGET_OVERHEAD_BYTES: Final = 128
@@ -102,7 +102,7 @@ class Forwarder(Generic[Receipt]):
 
         The largest forwarder stops first, so one whose target has stalled leaves room for the others.
         """
-        room = VHOST_WINDOWS * backlog.node.window_bytes - backlog.forwarded_bytes
+        room = MAX_WINDOWS_PER_VHOST * backlog.node.window_bytes - backlog.forwarded_bytes
         return self.in_flight_bytes < min(MAX_IN_FLIGHT_BYTES, room // 2)
 
     def must_wait(self, proxies: Sequence[QueueProxy]) -> bool:

@@ -45,7 +45,7 @@ from brokers.embedded.engine.core.mqtt.topics import unqualify_client_id
 
 MAX_SUBSCRIPTIONS: Final = 10_000
 """Maximum subscriptions of one MQTT session."""
-GUARANTEED_UNRELEASED: Final = 20
+GUARANTEED_QOS2_MESSAGES: Final = 20
 """A session may have this many QoS 2 messages that await PUBREL even if the topology is full."""
 GUARANTEED_WILL_BYTES: Final = 2048
 """A client that resumes its session may have a will of this size even if the topology is full."""
@@ -111,7 +111,7 @@ class SessionEditor:
             return
         elif isinstance(change, SaveExchanges):
             added_bytes = change.exchanges.size - session.exchanges.size
-            is_essential = len(change.exchanges.received) <= GUARANTEED_UNRELEASED
+            is_essential = len(change.exchanges.received) <= GUARANTEED_QOS2_MESSAGES
             check_growth(
                 self._state, self._vhost, added_bytes, "record the QoS 2 messages", session.user, is_essential
             )
@@ -204,7 +204,7 @@ class SessionEditor:
             self._state.exchange(vhost.name, binding.source)
             self._state.queue(vhost.name, binding.destination)
         if len(current | added) > MAX_SUBSCRIPTIONS:
-            raise errors.precondition_failed(f"an MQTT session may have {MAX_SUBSCRIPTIONS} subscriptions")
+            raise errors.precondition_failed(f"a session is limited to {MAX_SUBSCRIPTIONS} subscriptions")
         added_bytes = sum(map(vhost.measure_addition, bindings))
         check_growth(self._state, vhost, added_bytes, "add the subscription", session.user)
         self._added += [binding for binding in bindings if vhost.bind(binding)]
