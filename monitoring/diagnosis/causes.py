@@ -70,14 +70,14 @@ class History:
     usual_processing_s: float = 0.0
     had_consumers: bool = False
     is_polled: bool = False
-    """Clients take messages without staying subscribed."""
+    """True if clients take messages without staying subscribed."""
     is_batch: bool = False
-    """The messages belong to a job that has just started in an idle queue, or that collects them periodically."""
+    """True if the messages belong to a job that has just started, or that collects them periodically."""
     is_crash_loop: bool = False
     is_rejecting_all: bool = False
     is_dead_letter_target: bool = False
     is_retried: bool = False
-    """Its dead letters go to a delay queue."""
+    """True if the queue's dead letters go to a delay queue."""
     dead_letter_queues: tuple[str, ...] = ()
 
 
@@ -124,7 +124,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     inflow, outflow = queue.publish_rate, consume_rate_of(queue)
     if stuck and not any(consumer.no_ack for consumer in active):
         outflow = queue.ack_rate  # Without a prefetch limit, a stuck consumer still receives messages.
-    cause = _find_obstacle(queue, active, history, has_stuck=bool(stuck))
+    cause = _find_blocking_cause(queue, active, history, has_stuck=bool(stuck))
     if cause is None:
         # A consumer that is not listed may be the stuck one.
         is_listed = bool(active) and len(consumers or ()) >= (queue.consumers or 0)
@@ -191,10 +191,10 @@ def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], hist
     return False if messages * RECENT_S < MAX_RECOVERY_S * -history.growth or cause == "polled" else None
 
 
-def _find_obstacle(
+def _find_blocking_cause(
     queue: Queue, active: Sequence[Consumer], history: History, *, has_stuck: bool
 ) -> Cause | None:
-    """Return the cause that more capacity would not remove, "none" without a backlog, or else None."""
+    """Return a cause that more consumers would not fix, "none" if there is no backlog, or else None."""
     if history.is_retried and history.is_rejecting_all:
         return "retry_loop"
     if not queue.messages or not queue.expects_consumers:
@@ -270,7 +270,7 @@ def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float
 
 def _find_stuck(queue: Queue, active: Sequence[Consumer], usual_processing_s: float) -> list[Consumer]:
     """Return the consumers that have stopped or are far slower than the others, in a stable order."""
-    paces_s = [pace_s for pace_s in map(_max_pace_s, active) if pace_s < math.inf]
+    paces_s = [pace_s for pace_s in map(_max_processing_s, active) if pace_s < math.inf]
     # The median of the faster half is a healthy consumer even if most are stuck.
     usual_s = median_low(sorted(paces_s)[: len(paces_s) // 2 + 1]) if paces_s else math.inf
 
@@ -287,19 +287,19 @@ def _find_stuck(queue: Queue, active: Sequence[Consumer], usual_processing_s: fl
         is_blocking = (queue.ready and has_backlog(queue)) or (
             is_always_slow and (consumer.outstanding or 0) > 1
         )
-        return bool(is_blocking) and _min_pace_s(consumer) >= max(SLOW_AFTER_S, STUCK_FACTOR * usual_s)
+        return bool(is_blocking) and _min_processing_s(consumer) >= max(SLOW_AFTER_S, STUCK_FACTOR * usual_s)
 
     holders = (consumer for consumer in active if consumer.oldest_age is not None)
     return sorted(filter(is_stuck, holders), key=lambda consumer: (consumer.connection, consumer.tag))
 
 
-def _min_pace_s(consumer: Consumer) -> float:
+def _min_processing_s(consumer: Consumer) -> float:
     """Return a low estimate of the seconds per message, which a single acknowledgment does not reset."""
     bounds = [consumer.oldest_age or 0.0]
     if processing := consumer.processing_time:
         # The processing time includes the wait behind the other prefetched messages.
         bounds.append(processing.p50 / (consumer.prefetch or math.inf))
-        # It settled at most ``count`` messages while it held the slowest one.
+        # The consumer settled at most ``count`` messages while it held the slowest one.
         bounds.append(min(processing.p99, PERCENTILE_WINDOW_S) / processing.count)
     elif consumer.full and consumer.acked and consumer.ack_rate is not None:
         # RabbitMQ has only the rate, which it measures over five seconds.
@@ -307,7 +307,7 @@ def _min_pace_s(consumer: Consumer) -> float:
     return max(bounds)
 
 
-def _max_pace_s(consumer: Consumer) -> float:
+def _max_processing_s(consumer: Consumer) -> float:
     """Return an upper bound on the usual seconds per message, or infinity if there is no measurement."""
     ack_rate = consumer.ack_rate or 0.0
     from_rate_s = 1 / ack_rate if ack_rate >= MIN_STEADY_RATE else math.inf

@@ -39,9 +39,9 @@ from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
 from brokers.environment import env
 
 REVIEW_INTERVAL_S: Final = 2.0
-"""Longer than a member keeps hearing a process that has ended, so two reviews cannot both see such a process."""
+"""The interval between membership checks. It exceeds the time for which a dead process appears connected."""
 REVIEWS_PER_POLL: Final = 5
-"""While the local node serves clients, only every fifth review asks the peers."""
+"""While the local node serves clients, only one in this many membership checks asks the peers."""
 
 Serve = Callable[[Supervisor, ClusterConfig], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""
@@ -138,11 +138,11 @@ class _Machine:
                 if removal := await self._serve_until_removed(config, serve):
                     self._set_data_aside(removal)
                     if self._has_served:
-                        await self._stay_out()
+                        await self._idle_after_removal()
         finally:
             follower.cancel()
 
-    async def _stay_out(self) -> None:
+    async def _idle_after_removal(self) -> None:
         """Idle after removal from the cluster until stopped. An orchestrator would restart a process that exits."""
         reason = "this machine was removed from the cluster; stop it, or restart it to join as a new member"
         save_status(self._home / "cluster", reason)

@@ -29,13 +29,13 @@ from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.pacing import Pacer
 
 CLAIM_DELAY_S: Final = 1.0
-"""A node waits this long for each node that ranks before it to claim a link."""
+"""Before claiming a link, a node waits this long for each node that has a higher rank for that link."""
 MAX_INACTIVE_S: Final = 2.0
 """A node without a lease disconnects its links after this time, so that their sources requeue the deliveries."""
 MAX_CHANGES_PER_PASS: Final = 64
-"""Changes from earlier passes do not count, because a stop can wait long for a remote broker."""
-MAX_IDLE_PROXIES: Final = 200
-"""In a cluster with more links, that of a federated queue runs only while the queue has consumers."""
+"""Maximum claims, stops and releases that one pass starts. Earlier ones that still run do not count."""
+MAX_IDLE_LINKS: Final = 200
+"""With more links in the cluster than this, a federated queue's link runs only while it has consumers."""
 
 LinkKey = tuple[str, str]
 """A virtual host and a ``LinkSpec.key``."""
@@ -130,7 +130,7 @@ class LinkSupervisor(LinkHost):
     def _leads_active_queue(self, spec: LinkSpec) -> bool:
         leader = self.find_leader(spec.group)
         return leader is not None and (
-            len(self._specs) <= MAX_IDLE_PROXIES or bool(leader.dispatcher.consumers)
+            len(self._specs) <= MAX_IDLE_LINKS or bool(leader.dispatcher.consumers)
         )
 
     async def _apply(self, key: LinkKey, change: Coroutine[Any, Any, None]) -> None:
@@ -171,7 +171,7 @@ class LinkSupervisor(LinkHost):
         """Return the status of a link that no node has reported."""
         if spec.parameter.is_paused:
             return replace(spec.row, state="paused")
-        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_PROXIES
+        is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_LINKS
         if is_on_demand and not self.find_holder(spec.row.vhost, spec.key):
             return replace(spec.row, state="paused", error="the link connects when its queue has a consumer")
         return replace(spec.row, state="starting") if self.is_active() else spec.row

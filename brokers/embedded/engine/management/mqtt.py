@@ -38,11 +38,11 @@ from brokers.patterns.wildcards import search_matcher
 MAX_COPIED_BYTES = 256 << 10
 MAX_COPIED_MESSAGES = 128
 MAX_SCANNED_TOPICS = 8192
-"""A page of retained messages for a subscriber ends at any of these limits."""
+"""Maximum topics examined for one page of retained messages. The related limits also end a page."""
 MAX_PROXY_BACKLOG_BYTES: Final = 8 << 20
-"""It also ends if this node has this much uncommitted for the session's queue, as when many clients subscribe."""
+"""A page also ends when this node has this many uncommitted bytes for the session's queue."""
 AWAIT_RETAINED_TIMEOUT_S = 2.0
-"""An alarm can hold messages back for a long time, and must not keep clients from subscribing."""
+"""The timeout of the wait for retained messages in transit, so that an alarm cannot block subscriptions."""
 MAX_PAGE_BYTES: Final = 1 << 20
 BACKLOGS_TIMEOUT_S: Final = 2.0
 """The sessions of a queue whose leader does not respond within this time are listed without their counts."""
@@ -254,10 +254,10 @@ class MqttApi(ManagementApi):
 
     async def do_correct_retained(self, command: api.CorrectRetained, queue: LeaderQueue) -> list[str]:
         index, key, pacer = await self._await_index(queue), bytes.fromhex(command.key), Pacer()
-        current, vhost, doubt = index.find_version(key), self._vhost(command.vhost), command.doubt
-        if current is None or doubt.seen.follows(current, MAX_SKEW_MS):
+        current, vhost, correction = index.find_version(key), self._vhost(command.vhost), command.doubt
+        if current is None or correction.seen.follows(current, MAX_SKEW_MS):
             return []
-        if current.routed_at > doubt.stored_at + MAX_SKEW_MS:
+        if current.routed_at > correction.stored_at + MAX_SKEW_MS:
             return []  # The sessions get it as a new message.
         if (message := self._read_retained(queue, index, key)) is not None:
             _, route, header, body = message
@@ -289,7 +289,7 @@ class MqttApi(ManagementApi):
                 postponed.add(number)
                 continue
             recipient = build_recipient(subscriptions, messages.IS_RETAINED_COPY | messages.IS_CORRECTION)
-            if doubt.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
+            if correction.is_live and recipient.qos == headers.get(messages.QOS_HEADER) == 2:
                 continue  # The session already has it, and must get it exactly once.
             publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
         # The proxy keeps the copies that take longer, so repeating them would multiply them.

@@ -1,4 +1,4 @@
-"""The lineage of a log: which processes of the node wrote it, and where the part of each process ends.
+"""The history of a log: which runs of the node's process wrote it, and where each run's part ends.
 
 Peers remember the boot ID of a node's last process and how far that process had synced the log (``sync_marker``).
 A log position alone cannot identify an outdated copy of the log, because the copy grows whenever a node starts on
@@ -30,7 +30,7 @@ MAX_RECORDS: Final = 2048
 _UNLISTED: Final = 0
 """The placeholder boot ID for the processes that wrote the log before this file was lost."""
 _RUNNING: Final[Position] = (2**64 - 1, 0)
-_SUPERSEDED: Final[Position] = (2**64 - 1, 1)
+_LOSS_RECORDED: Final[Position] = (2**64 - 1, 1)
 
 _RECORD: Final = Struct(">IQQQ")
 """Sequence number, boot, segment, offset. A CRC-32 follows."""
@@ -67,9 +67,9 @@ class Lineage:
         if boot not in self._ends:
             self._write(boot, _RUNNING)
 
-    def supersede(self, boot: int) -> None:
-        """Stop reporting the writes of process ``boot`` as missing, now that the log records their loss."""
-        self._write(boot, _SUPERSEDED)
+    def mark_loss_recorded(self, boot: int) -> None:
+        """Stop reporting the writes of process ``boot`` as missing, because the log now records their loss."""
+        self._write(boot, _LOSS_RECORDED)
 
     def _write(self, boot: int, end: Position) -> None:
         # Always a new record: a torn write must not destroy the previous record of this boot.

@@ -108,14 +108,14 @@ def react(
     if other.epoch > site.epoch or loses_tie:
         changes["epoch"] = other.epoch
         if site.role == "standby" or (site.role == "demoted" and other.switchover == site.switchover):
-            changes |= {"role": "standby", "switchover": "", **_adopt_limit(other)}
+            changes |= {"role": "standby", "switchover": "", **_adopt_lag_limit(other)}
         else:
             changes |= _FENCED
     elif other.epoch == site.epoch:
         if site.role == "demoted" and other.declined_switchover == site.switchover:
             changes |= cancel_switchover(site)
         elif site.role == "standby" and other.role in SOURCE_ROLES and is_current:
-            changes |= _adopt_limit(other)
+            changes |= _adopt_lag_limit(other)
         elif site.role == "primary" and other.role == "standby":
             changes["is_alone"] = False
             is_known = (other.limit_version, other.max_lag_s) == (site.limit_version, site.max_lag_s)
@@ -125,8 +125,8 @@ def react(
     return _differences(site, changes)
 
 
-def _adopt_limit(primary: SiteReport) -> Changes:
-    """Assume the longest lease that the primary has, or may take once it sees this acknowledgement."""
+def _adopt_lag_limit(primary: SiteReport) -> Changes:
+    """Make the standby assume the longest lag limit that the primary uses or may start to use."""
     lease_s = max(primary.lease_s or inf, primary.max_lag_s or inf)
     return {
         "max_lag_s": primary.max_lag_s,
@@ -178,7 +178,7 @@ def set_max_lag(site: Site, max_lag_s: float | None) -> Changes:
 
 
 def continue_alone(site: Site) -> Changes:
-    """Break the lease, and end any doubt. The limit applies again when the standby has caught up."""
+    """Let the primary serve without its standby. The lag limit applies again when the standby has caught up."""
     require_role(site, "primary", action="continue alone")
     return _differences(site, {"lease_s": None, "is_alone": True})
 
@@ -211,7 +211,7 @@ def accept_standby(site: Site, key: str, max_lag_s: float | None) -> Changes:
 
 
 def follow(site: Site, key: str, primary: SiteReport) -> Changes:
-    """Pair an empty cluster, or a fenced site, with ``primary``. The latter stays fenced until it rejoins."""
+    """Pair an empty cluster, or a fenced site, with ``primary``. A fenced site stays fenced until it rejoins."""
     role = "fenced" if site.role == "fenced" else "standby"
     return {"role": role, "epoch": primary.epoch, "key": key, "is_detached": False, "invitation_key": ""}
 
@@ -237,7 +237,7 @@ def demote(site: Site, now: int) -> Changes:
     return {"role": "demoted", "synced_at": now}
 
 
-def is_handed_over(site: Site, primary: SiteReport) -> bool:
+def has_primary_stopped(site: Site, primary: SiteReport) -> bool:
     """Return whether the primary has stopped for a switchover that this standby has not declined."""
     return primary.role == "demoted" and primary.switchover != site.declined_switchover
 
@@ -247,7 +247,7 @@ def decline_switchover(primary: SiteReport) -> Changes:
 
 
 def start_promotion(site: Site, wait_s: float | None) -> Changes:
-    """Promote by force, after ``wait_s``. A promoting site acknowledges nothing, so the lease runs out."""
+    """Start a forced promotion, which waits ``wait_s`` so that the primary's lease expires first."""
     require_role(site, "standby", "promoting", "fenced", "demoted", action="promote")
     if wait_s is None:
         return promote(site)

@@ -22,9 +22,9 @@ from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 from brokers.embedded.engine.core.queue_protocol.settlements import MAX_RUNS_PER_ENTRY, Settlements
 
 CLOSE_GRACE_MS: Final = 3000
-"""How long an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
+"""The time that an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
 PREPARE_TTL_MS: Final = 5000
-"""How long a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
+"""The time that a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
 NO_NODE: Final = 0
 
 
@@ -114,7 +114,7 @@ class QueueCommands:
             self._serve_prepare(node, m.Prepare(self._group, message.request), now)
         else:
             self.purges.append((node, message.request, prepared[0], 0))
-            self._limits.forgets_keys = self._limits.is_over_share
+            self._limits.should_drop_keys = self._limits.is_over_share
 
     def process_purges(self) -> bool:
         """Continue the purges in progress. Return whether work remains for another event loop iteration."""

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 DECISION_TTL_S: Final = 60.0
 """The time for which a connection reuses a permission."""
 ROUTE_TTL_S: Final = 15.0
-"""A cached route is not checked, so it can outlast its permission by this time."""
+"""The time for which a route is cached without a permission check, even if the permission is revoked."""
 HTTP_LOGIN_TIMEOUT_S: Final = 8.0
-"""For all waiting and requests of a login, so that the next backend is tried within the handshake's 10 s."""
+"""The total timeout of an HTTP login. It leaves time for the next backend within the handshake's 10 s."""
 TOKEN_TIMEOUT_S: Final = 10.0
 LEASE_POLL_INTERVAL_S: Final = 0.1
 
@@ -68,7 +68,7 @@ class AuthChain:
         self.backends = backends
         self.http = http
         self.decisions: ExpiringCache[bool] = ExpiringCache(DECISION_TTL_S)
-        """Shared by all logins, so that their number does not multiply the memory."""
+        """The cached permission decisions. All logins share them, which bounds the memory."""
         self._broker = broker
         self._logins = broker.logins
         self._metadata = metadata
@@ -177,7 +177,7 @@ class AuthChain:
         if authn == "internal":
             tags = () if await self._check_internal(attempt) else None
         elif authn != "oauth2":
-            tags = await self._ask_http(attempt, user, authn)
+            tags = await self._ask_http_backend(attempt, user, authn)
         elif connection is not None and tokens is not None and tokens.is_token(attempt.password):
             checked = asyncio.Event()
             tokens.accept(connection, attempt.password, lambda is_accepted: checked.set())
@@ -191,7 +191,7 @@ class AuthChain:
         if backend in ("internal", "oauth2"):
             return True
         # As in RabbitMQ, an HTTP backend that only authorizes must accept the login too, but adds no tags.
-        if authz.endswith("http") and await self._ask_http(attempt, user, authz) is None:
+        if authz.endswith("http") and await self._ask_http_backend(attempt, user, authz) is None:
             return False
         attempt.client.account = self.create_account(
             user, backend, tags, attempt.client.peer, attempt.client_id
@@ -210,7 +210,7 @@ class AuthChain:
         attempt.is_wrong |= not is_correct
         return is_correct
 
-    async def _ask_http(self, attempt: _Attempt, user: str, name: str) -> list[str] | None:
+    async def _ask_http_backend(self, attempt: _Attempt, user: str, name: str) -> list[str] | None:
         """Return the user's tags, or None if the login is not accepted."""
         if not user or len(user) > MAX_NAME_CHARS or not user.isprintable():
             return None
@@ -230,7 +230,7 @@ class AuthChain:
 
 
 class HttpPermissions:
-    """Implements ``accounts.RemotePermissions``.
+    """The HTTP backend's permission decisions for one login. Implements ``accounts.RemotePermissions``.
 
     A refusal is retained only until no operation is waiting, so the next attempt asks the backend again.
     """

@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.shares import Shares
 
 
-MAX_PROMPT_RELEASES = 1000
-"""A closed connection's channels with more consumers than this may be released in later time slices."""
+MAX_INLINE_CONSUMER_RELEASES = 1000
+"""The channels of a closed connection are released at once if they have at most this many consumers."""
 
 CAPABILITIES = {
     "publisher_confirms": True,
@@ -235,7 +235,7 @@ class NodeBroker:
         self.token_logins.update(connection, secret, on_checked)
 
     def open(self, connection: Connection, vhost: str, done: CompletionCallback) -> None:
-        if connection.is_released:  # It was closed while it waited for the HTTP backend.
+        if connection.is_released:  # The connection closed while it waited for the HTTP backend.
             done(errors.connection_forced(connection.reason))
             return
         try:
@@ -299,7 +299,7 @@ class NodeBroker:
 
     def release(self, channel: Channel, consumers: Sequence[Consumer]) -> None:
         release = partial(self.subscriptions.release, channel, consumers)
-        if channel.connection.is_released and len(consumers) > MAX_PROMPT_RELEASES:
+        if channel.connection.is_released and len(consumers) > MAX_INLINE_CONSUMER_RELEASES:
             for consumer in consumers:
                 consumer.needs_delivery_check = True  # The closed channel then leaves deliveries unsettled.
             self.slice.run(release, vhost=channel.connection.vhost)

@@ -51,7 +51,7 @@ class _Feed:
     is_recorded: bool
     """True if the session's record lists unfinished filters."""
     cursors: dict[str, _Cursor] = field(default_factory=dict)
-    """By topic filter."""
+    """The progress through the retained messages, by topic filter."""
     on_suback: CompletionCallback | None = None
     is_paused: bool = False
     """True while the next page waits for the client or for the end of an alarm."""
@@ -93,7 +93,7 @@ class RetainedCopies:
         self._metadata, self._lost_nodes, self._start = cluster.metadata, lost_nodes, start_task
         self._feeds: dict[MqttFrontEnd, _Feed] = {}
         self._barriers: dict[str, asyncio.Task[bool]] = {}
-        """By virtual host. Callers share a barrier until it starts."""
+        """The pending waits for routed retained messages, by virtual host. Callers share one until it starts."""
 
     def add(
         self,
@@ -187,7 +187,7 @@ class RetainedCopies:
         # The barrier does not cover subscriptions that are added while it runs. Only the first cursor has advanced.
         cursors = list(islice(feed.cursors.values(), MAX_FILTERS_PER_PAGE))
         if not all(item.has_awaited_routed for item in cursors):
-            # A message that was routed before the subscription must be stored by now, or else cause a doubt.
+            # A message that was routed before the subscription must be stored by now, or else cause a correction.
             late_at = self._scheduler.now() + 1.5 * MAX_SKEW_MS / 1000
             if not await self.await_routed(vhost):
                 await asyncio.sleep(late_at - self._scheduler.now())

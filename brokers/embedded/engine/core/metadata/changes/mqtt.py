@@ -44,11 +44,11 @@ from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.topics import unqualify_client_id
 
 MAX_SUBSCRIPTIONS: Final = 10_000
-"""The limit for one session."""
-GUARANTEED_UNRELEASED: Final = 20
+"""Maximum subscriptions of one MQTT session."""
+GUARANTEED_QOS2_MESSAGES: Final = 20
 """A session may have this many QoS 2 messages that await PUBREL even if the topology is full."""
 GUARANTEED_WILL_BYTES: Final = 2048
-"""The same for the will of a client that returns to its session."""
+"""A client that resumes its session may have a will of this size even if the topology is full."""
 
 
 def change_mqtt_sessions(state: MetadataState, command: commands.ChangeMqttSessions) -> Applied:
@@ -111,7 +111,7 @@ class SessionEditor:
             return
         elif isinstance(change, SaveExchanges):
             added_bytes = change.exchanges.size - session.exchanges.size
-            is_essential = len(change.exchanges.received) <= GUARANTEED_UNRELEASED
+            is_essential = len(change.exchanges.received) <= GUARANTEED_QOS2_MESSAGES
             check_growth(
                 self._state, self._vhost, added_bytes, "record the QoS 2 messages", session.user, is_essential
             )
@@ -204,7 +204,7 @@ class SessionEditor:
             self._state.exchange(vhost.name, binding.source)
             self._state.queue(vhost.name, binding.destination)
         if len(current | added) > MAX_SUBSCRIPTIONS:
-            raise errors.precondition_failed(f"an MQTT session may have {MAX_SUBSCRIPTIONS} subscriptions")
+            raise errors.precondition_failed(f"a session is limited to {MAX_SUBSCRIPTIONS} subscriptions")
         added_bytes = sum(map(vhost.measure_addition, bindings))
         check_growth(self._state, vhost, added_bytes, "add the subscription", session.user)
         self._added += [binding for binding in bindings if vhost.bind(binding)]
@@ -221,7 +221,7 @@ class SessionEditor:
 
 
 def _advance(session: Session, change: Disconnect | Expire, now_ms: int) -> Session:
-    """Return a session as it is after its client has left, or after it was adopted."""
+    """Return the updated session after its client has disconnected, or after it was rebuilt from its bindings."""
     if not session.changed_at:
         expiry_s = change.adopted_expiry_s if isinstance(change, Expire) and is_persistent(session.id) else 0
         return replace(session, changed_at=now_ms, expiry_s=expiry_s)
