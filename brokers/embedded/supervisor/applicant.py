@@ -19,7 +19,7 @@ from brokers.embedded.engine.control import auth, port
 from brokers.embedded.engine.control.discovery import encode_answer, node_config, parse_answer
 from brokers.embedded.engine.control.join_secret import check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
-    DISCOVER,
+    DISCOVER_METHOD,
     JOIN_SECRET,
     ControlError,
     auth_failed,
@@ -206,7 +206,7 @@ class Application:
         return self._discovery.secret.key()
 
     async def call(self, method: str, params: dict[str, Any]) -> object:
-        if method != DISCOVER:
+        if method != DISCOVER_METHOD:
             raise unavailable(_NOT_A_MEMBER)
         return encode_answer(self._state)
 

@@ -13,7 +13,7 @@ from brokers.embedded.engine.config import local_address
 from brokers.embedded.engine.control.client import CONNECT_TIMEOUT_S, ControlClient, Endpoint
 from brokers.embedded.engine.control.discovery import parse_answer
 from brokers.embedded.engine.control.join_secret import JoinSecret
-from brokers.embedded.engine.control.protocol import DISCOVER, UNAVAILABLE, ControlError
+from brokers.embedded.engine.control.protocol import DISCOVER_METHOD, UNAVAILABLE, ControlError
 from brokers.embedded.engine.core.formation import Answer, UnresponsivePeer
 from brokers.embedded.engine.peer_list import Peer, PeerList
 
@@ -90,7 +90,7 @@ class Discovery:
         client = ControlClient.for_applicant(endpoint, self.secret.key())
         try:
             return parse_answer(
-                await in_daemon_thread(lambda: client.call(DISCOVER, timeout=CONNECT_TIMEOUT_S))
+                await in_daemon_thread(lambda: client.call(DISCOVER_METHOD, timeout=CONNECT_TIMEOUT_S))
             )
         except ControlError as error:
             reason = error.text.rpartition(f"{endpoint}: ")[2] if error.code == UNAVAILABLE else error.text

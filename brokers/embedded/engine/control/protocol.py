@@ -46,11 +46,11 @@ MAX_LINE_BYTES: Final = 192 * 1024 * 1024
 MAX_DATA_BYTES: Final = 256 * 1024 * 1024
 """Limit on the binary data that follows a line."""
 WATCH: Final = "watch"
-JOIN: Final = "join"
-DISCOVER: Final = "discover"
-ATTACH: Final = "attach"
+JOIN_METHOD: Final = "join"
+DISCOVER_METHOD: Final = "discover"
+ATTACH_METHOD: Final = "attach"
 ATTACH_INTERVAL_S: Final = 2.0
-"""The interval at which a console without local nodes calls ``ATTACH`` to refresh members and credentials."""
+"""The interval at which a console without local nodes calls ``ATTACH_METHOD`` to refresh members and credentials."""
 JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
 """The invitation ID that a client sends to authenticate with the join secret."""
 CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
@@ -63,7 +63,7 @@ SITE_REHEARSAL: Final = "site-rehearsal"
 """The invitation IDs of the other site of a pair, of an invited cluster, and of a cluster that copies a standby."""
 _COPY_METHODS: Final = ("site_definitions", "site_open", "site_read")
 INVITATION_METHODS: Final = {
-    JOIN_SECRET: (JOIN, DISCOVER, ATTACH),
+    JOIN_SECRET: (JOIN_METHOD, DISCOVER_METHOD, ATTACH_METHOD),
     SITE: (
         *_COPY_METHODS,
         "site_exchange",
@@ -75,7 +75,7 @@ INVITATION_METHODS: Final = {
     SITE_INVITATION: ("site_pair",),
     SITE_REHEARSAL: _COPY_METHODS,
 }
-"""The methods that each reusable credential permits. Any other invitation permits only ``JOIN``."""
+"""The methods that each reusable credential permits. Any other invitation permits only ``JOIN_METHOD``."""
 
 _READ_BYTES: Final = 256 * 1024
 

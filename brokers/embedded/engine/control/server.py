@@ -15,9 +15,9 @@ from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import (
-    ATTACH,
+    ATTACH_METHOD,
     INVITATION_METHODS,
-    JOIN,
+    JOIN_METHOD,
     SITE,
     VERSION,
     WATCH,
@@ -199,10 +199,10 @@ class ControlServer:
     async def _receive_throttled(self, handshake: auth.ServerHandshake, line: bytes, source: str) -> bytes:
         """Verify a proof of an invitation or of the join secret, unless ``source`` has failed too often."""
         now = asyncio.get_running_loop().time
-        if self._throttle.delay(JOIN, source, now()) != 0:
+        if self._throttle.delay(JOIN_METHOD, source, now()) != 0:
             await asyncio.sleep(MAX_THROTTLE_WAIT_S)
         # No await follows this check, so parallel connections get no additional guesses.
-        if self._throttle.delay(JOIN, source, now()) != 0:
+        if self._throttle.delay(JOIN_METHOD, source, now()) != 0:
             raise auth_failed(
                 f"too many attempts from {source} had a wrong join secret or invitation; check it, and try "
                 "again in a few seconds"
@@ -210,7 +210,7 @@ class ControlServer:
         try:
             return handshake.receive(line)
         except ControlError:
-            self._throttle.record(JOIN, source, now(), is_correct=False)
+            self._throttle.record(JOIN_METHOD, source, now(), is_correct=False)
             raise
 
     async def _run_connection(
@@ -253,7 +253,7 @@ class ControlServer:
                     raise
                 if invitation is None:
                     check_trusted()
-                elif message.get("method") not in INVITATION_METHODS.get(invitation, (JOIN,)):
+                elif message.get("method") not in INVITATION_METHODS.get(invitation, (JOIN_METHOD,)):
                     raise auth_failed("an invitation permits only joining the cluster, or replicating it")
                 elif (
                     invitation in INVITATION_METHODS
@@ -292,7 +292,7 @@ class ControlServer:
                 raise bad_request(
                     f"a request needs a string 'method' and an object 'params', not {message!r:.200}"
                 )
-            if is_attached and (method in (JOIN, ATTACH) or method.startswith("rotation_")):
+            if is_attached and (method in (JOIN_METHOD, ATTACH_METHOD) or method.startswith("rotation_")):
                 # If the console's key has leaked, these calls would let the thief learn or choose the next one.
                 raise auth_failed(
                     f"an attached console may not call {method!r:.80}; use a machine with a node"

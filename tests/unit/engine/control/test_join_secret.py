@@ -13,7 +13,7 @@ from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
 from brokers.embedded.engine.control.join_secret import check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
-    ATTACH,
+    ATTACH_METHOD,
     JOIN_SECRET,
     ControlError,
     LineStream,
@@ -66,7 +66,7 @@ def test_replacing_the_join_secret_ends_its_open_connections() -> None:
         async with RunningServer("node1", lookup_secret=lambda hello: key) as served:
             stream = LineStream(*await asyncio.open_connection(served.endpoint.host, served.endpoint.port))
             await auth.client_handshake(stream, key, auth.CONTROL, {"invitation": JOIN_SECRET})
-            request = {"v": 1, "id": 1, "method": ATTACH, "params": {}}
+            request = {"v": 1, "id": 1, "method": ATTACH_METHOD, "params": {}}
             await stream.write(request)
             await stream.read()
             key = b"replacement"
@@ -99,7 +99,7 @@ def test_fake_peer_cannot_forge_log_lines_or_fill_memory(tmp_path: Path, line: b
         async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=links_of(tmp_path).server) as peer:
             client = ControlClient.for_applicant(Endpoint("peer", *peer.sockets[0].getsockname()), b"key")
             with pytest.raises(ControlError) as raised:
-                await asyncio.to_thread(client.call, ATTACH)
+                await asyncio.to_thread(client.call, ATTACH_METHOD)
             assert re.search(problem, raised.value.text)
 
     run(scenario())
@@ -132,7 +132,7 @@ def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
         ):
             client = ControlClient.for_applicant(Endpoint("peer", *peer.sockets[0].getsockname()), b"key")
             with pytest.raises(ControlError, match="a different server answered"):
-                await asyncio.to_thread(client.call, ATTACH)
+                await asyncio.to_thread(client.call, ATTACH_METHOD)
 
     run(scenario())
 

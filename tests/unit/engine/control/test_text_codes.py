@@ -13,7 +13,7 @@ from brokers.embedded.engine.control.client import (
     NodeUnreachable,
     no_response_error,
 )
-from brokers.embedded.engine.control.protocol import JOIN, ControlError, decode, encode, not_found
+from brokers.embedded.engine.control.protocol import JOIN_METHOD, ControlError, decode, encode, not_found
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 
 
@@ -43,7 +43,9 @@ def test_absent_or_malformed_code_is_ignored(fields: dict[str, Any]) -> None:
 @pytest.mark.parametrize("sent", [False, True])
 def test_timeout_is_recognized_by_type(sent: bool) -> None:
     endpoint = Endpoint("node1", "127.0.0.1", 1)
-    assert isinstance(no_response_error(JOIN, [NodeTimeout(endpoint, "", sent=sent)]), CallTimeoutError)
+    assert isinstance(
+        no_response_error(JOIN_METHOD, [NodeTimeout(endpoint, "", sent=sent)]), CallTimeoutError
+    )
     assert not isinstance(
-        no_response_error(JOIN, [NodeUnreachable(endpoint, "", sent=sent)]), CallTimeoutError
+        no_response_error(JOIN_METHOD, [NodeUnreachable(endpoint, "", sent=sent)]), CallTimeoutError
     )

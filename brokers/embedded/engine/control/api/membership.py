@@ -16,7 +16,7 @@ from brokers.embedded.engine.control.api.base import (
     declare,
 )
 from brokers.embedded.engine.control.discovery import MachineState
-from brokers.embedded.engine.control.protocol import ATTACH, DISCOVER, JOIN
+from brokers.embedded.engine.control.protocol import ATTACH_METHOD, DISCOVER_METHOD, JOIN_METHOD
 from brokers.embedded.engine.credentials import Credential
 
 _Port = Annotated[int, Meta(ge=1, le=65_535)]
@@ -51,12 +51,12 @@ class NoteSiteOperation(NoteInvitation):
     """Store an audit report of ``mqconsole standby``."""
 
 
-@declare(DISCOVER, "read", "called node")
+@declare(DISCOVER_METHOD, "read", "called node")
 class Discover(Command[MachineState]):
     """Return the machine's state for cluster formation. It needs no majority."""
 
 
-@declare(JOIN, "write", timeout_s=30)
+@declare(JOIN_METHOD, "write", timeout_s=30)
 class Join(Command[JoinResponse]):
     """Add a machine with one node to the cluster, and return the argument for ``ClusterConfig.join``.
 
@@ -134,7 +134,7 @@ class Attachment(TypedDict):
     password: str
 
 
-@declare(ATTACH, "write", timeout_s=5)
+@declare(ATTACH_METHOD, "write", timeout_s=5)
 class Attach(Command[Attachment]):
     """Attach a console. This needs no majority, so that a console can start during an outage and show it.
 
