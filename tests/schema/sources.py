@@ -110,7 +110,6 @@ DESCRIBED_ENCODERS: Final = (
     "node.cluster.notices",
     "node.cluster.rpc",
     "supervisor.applicant",
-    "supervisor.attach",
     "supervisor.node_exits",
 )
 """The other modules and packages that call an encoder. The schema has their types."""

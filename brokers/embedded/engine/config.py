@@ -585,8 +585,12 @@ def _check_format(home: Path, data: object) -> None:
         )
 
 
-def _write_cluster_file(home: Path, content: Mapping[str, object]) -> None:
-    write_atomically(ClusterConfig.path(home), json.dumps(content, indent=2, default=asdict).encode() + b"\n")
+def encode_cluster_file(content: ClusterFile) -> str:
+    return json.dumps(content, indent=2, default=asdict)
+
+
+def _write_cluster_file(home: Path, content: ClusterFile) -> None:
+    write_atomically(ClusterConfig.path(home), f"{encode_cluster_file(content)}\n".encode())
 
 
 def _cluster_file_lock(home: Path) -> AbstractContextManager[None]:

@@ -6,19 +6,21 @@ An attached home holds the members, their pinned certificates, and the console's
 
 from __future__ import annotations
 
-import json
 import logging
 import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import (
     DEFAULT_AMQP_PORT,
     REPORT_KINDS,
     ClusterConfig,
+    ClusterFile,
     ConfigError,
     default_cluster_port,
+    encode_cluster_file,
 )
 from brokers.embedded.engine.control import api, join_secret
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
@@ -123,16 +125,21 @@ class Attachment:
 
     def _store(self, answer: api.Attachment) -> ClusterConfig:
         path = ClusterConfig.path(self._home)
-        members = {
-            name: value
-            for name, value in answer.items()
-            if name in ("cluster_id", "name", "next_id", "nodes")
+        cluster_file: ClusterFile = {
+            "format": NEWEST_FORMAT,
+            "cluster_id": answer["cluster_id"],
+            "name": answer["name"],
+            "founders": [],
+            "next_id": answer["next_id"],
+            "host": self._name,
+            "nodes": answer["nodes"],
+            "pinned": tuple(answer["certificates"]),
         }
         # cluster.json comes last, because its presence promises the credentials.
         contents = {
             path.parent / Credential.SECRET: answer["key"],
             path.parent / Credential.CONSOLE_PASSWORD: answer["password"],
-            path: json.dumps({**members, "host": self._name, "pinned": answer["certificates"]}, indent=2),
+            path: encode_cluster_file(cluster_file),
         }
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,7 +49,7 @@ class AttachmentsApi(ManagementApi):
             "cluster_id": config.cluster_id,
             "name": config.name,
             "next_id": config.next_free_id,
-            "nodes": [asdict(node) for node in config.nodes],
+            "nodes": config.nodes,
             "certificates": sorted(tls.trusted),
             "key": attachment_key(self._credentials.secrets.current).hex(),
             "password": self._credentials.console_passwords.current.decode(),

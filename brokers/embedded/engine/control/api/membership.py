@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
-from brokers.embedded.engine.config import JoinResponse
+from brokers.embedded.engine.config import JoinResponse, NodeConfig
 from brokers.embedded.engine.control.api.base import (
     Command,
     Integer,
@@ -128,7 +128,7 @@ class Attachment(TypedDict):
     cluster_id: str
     name: str
     next_id: int
-    nodes: list[dict[str, Any]]
+    nodes: tuple[NodeConfig, ...]
     certificates: list[str]
     key: str
     password: str
