@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from django.db import IntegrityError, transaction
+from django.db.models import Q
 from django.utils import timezone, translation
 
 from brokers import trace_context
@@ -30,6 +31,9 @@ HEARTBEAT_TIMEOUT: Final = timedelta(minutes=2)
 
 START_TIMEOUT: Final = timedelta(minutes=10)
 """A confirmed operation that has not started within this time has lost its process or its task."""
+
+UNKNOWN_TYPE_TIMEOUT: Final = timedelta(days=7)
+"""An operation of an unknown type waits this long for a process of the release that has the type."""
 
 
 class AlreadyInProgress(RequestRejected):
@@ -194,9 +198,11 @@ def fail(operation: Operation, reason: str) -> None:
 def fail_abandoned() -> int:
     """Fail the operations whose process died, and return their number.
 
-    Background operations are skipped, because another worker resumes them. So are the types of a newer release.
+    Background operations are skipped, because another worker resumes them. An unknown type belongs to a newer
+    release, or was removed, so it fails only after ``UNKNOWN_TYPE_TIMEOUT``.
     """
     now = timezone.now()
+    is_due = Q(kind__in=list(OPERATION_TYPES)) | Q(changed__lt=now - UNKNOWN_TYPE_TIMEOUT)
     timeouts = (
         (
             Operation.State.RUNNING,
@@ -213,7 +219,7 @@ def fail_abandoned() -> int:
         ),
     )
     return sum(
-        Operation.objects.filter(kind__in=list(OPERATION_TYPES), state=state, changed__lt=now - timeout)
+        Operation.objects.filter(is_due, state=state, changed__lt=now - timeout)
         .exclude(kind__in=background_type_names())
         .update(
             state=Operation.State.FAILED,

@@ -381,6 +381,12 @@ def test_operation_of_a_newer_release_is_neither_claimed_nor_failed(operation: O
     assert refresh(operation).state == "confirmed"
 
 
+def test_operation_of_a_type_that_no_process_knows_fails_eventually(operation: Operation) -> None:
+    Operation.objects.update(kind="removed", changed=timezone.now() - 2 * runner.UNKNOWN_TYPE_TIMEOUT)
+    assert runner.fail_abandoned() == 1
+    assert refresh(operation).state == "failed"
+
+
 def test_operation_stays_waiting_when_its_task_cannot_be_sent(
     operation: Operation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
