@@ -48,9 +48,11 @@ def run_parts(
         if not store.has_passed(part, revision) or (repeat_seeded and part.batch_size)
     ]
     print(f"Running {len(pending)} of {len(parts)} parts. Their logs are in {store.directory}.", flush=True)
-    with ThreadPoolExecutor(jobs) as pool:
-        for part in pending:
-            futures[part.name] = pool.submit(run, part)
+    for runs_alone in (False, True):
+        with ThreadPoolExecutor(1 if runs_alone else jobs) as pool:
+            for part in pending:
+                if part.runs_alone == runs_alone:
+                    futures[part.name] = pool.submit(run, part)
     try:
         for future in futures.values():
             future.result()

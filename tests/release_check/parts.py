@@ -46,6 +46,8 @@ class Part:
     """If not 0, the command runs repeatedly, with ``{seed}`` and ``{count}`` for this many fresh seeds."""
     needs: str | None = None
     """An earlier part that prepares a cache for this one."""
+    runs_alone: bool = False
+    """True if the part needs all cores. It then runs after all other parts."""
 
     def format_command(self, seed: int, count: int = 1) -> str:
         return self.command.format(seed=seed, count=count)
@@ -60,6 +62,7 @@ class Folder:
     covers: tuple[str, ...]
     shards: int = 1
     needs: str | None = None
+    runs_alone: bool = False
 
 
 # Some tests run commands or read tables from the documentation, so their folders cover it too.
@@ -73,7 +76,8 @@ FOLDERS: Final = (
     Folder("rabbitmq-faults", ("peers/chaos.py",), PRODUCT),
     Folder("rabbitmq", ("peers/*",), (*PRODUCT, *DOCUMENTATION), shards=8),
     Folder("conformance", ("cluster/conformance/*",), PRODUCT),
-    Folder("standby", ("cluster/standby/test_deployed.py",), PRODUCT),
+    # Six nodes with 2,000 queues miss their heartbeats if they get only a third of two cores.
+    Folder("standby", ("cluster/standby/test_deployed.py",), PRODUCT, runs_alone=True),
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
     Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*")),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
@@ -172,7 +176,7 @@ def _split_tests(root: Path) -> Iterator[Part]:
             shard = tuple(files[index :: folder.shards])
             name = folder.name if folder.shards == 1 else f"{folder.name}-{index + 1}"
             command = f"{PYTEST} --tier integration --tier extended {' '.join(shard)}"
-            yield Part(name, command, folder.covers, shard, needs=folder.needs)
+            yield Part(name, command, folder.covers, shard, needs=folder.needs, runs_alone=folder.runs_alone)
 
 
 def select_covering(parts: Sequence[Part], changed_files: Iterable[str]) -> list[Part]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,11 @@ def test_changed_files_include_renamed_and_untracked_ones(runner: Runner) -> Non
     run_git(runner.root, "mv", "source.py", "renamed.py")
     (runner.root / "new.py").write_text("")
     assert list_changed_files(runner.root, "HEAD~") == ["committed.py", "new.py", "renamed.py", "source.py"]
+
+
+def test_part_that_needs_all_cores_runs_after_the_others(runner: Runner) -> None:
+    alone = replace(traced("alone"), runs_alone=True)
+    assert run(runner, alone, traced("first"), traced("second")) == (True, ["first", "second", "alone"])
 
 
 def test_only_parts_that_have_not_passed_run_again(runner: Runner) -> None:

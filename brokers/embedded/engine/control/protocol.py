@@ -50,7 +50,7 @@ JOIN_METHOD: Final = "join"
 DISCOVER_METHOD: Final = "discover"
 ATTACH_METHOD: Final = "attach"
 ATTACH_INTERVAL_S: Final = 2.0
-"""The interval at which a console without local nodes calls ``ATTACH_METHOD`` to refresh members and credentials."""
+"""The interval at which a console without local nodes attaches again, to refresh members and credentials."""
 JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
 """The invitation ID that a client sends to authenticate with the join secret."""
 CONSOLE_TOKEN: Final = "console_token"  # noqa: S105  A name, not a secret.
