@@ -61,10 +61,14 @@ def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: P
     with RabbitCluster(tmp_path) as rabbit, ExitStack() as stack:
         ports = (rabbit.ports[0], nodes.node("node1").amqp)
         shovels = [Shovel(nodes, Queue(first), Queue(second)) for first, second in (ports, ports[::-1])]
-        for shovel, end in zip(shovels, (shovels[0].source, shovels[1].destination), strict=True):
+        for shovel in shovels:
             stack.callback(shovel.close)
             for queue in (shovel.source, shovel.destination):
                 queue.declare({"x-queue-type": "quorum"})
+        # RabbitMQ saves a new quorum queue's name to names.dets only 500 ms later. If it is killed before that,
+        # it recreates the queue without the messages that it has confirmed.
+        rabbit.control(0, "eval", "[ok = dets:sync(Table) || Table <- dets:all()].")
+        for shovel, end in zip(shovels, (shovels[0].source, shovels[1].destination), strict=True):
             shovel.source.publish(range(100), size=1000)
             proxy = shovel.throttle(end)
             shovel.define()
