@@ -100,8 +100,7 @@ def dialog_link(context: template.Context, url_name: str, *args: object, **query
 def dialog_submit(context: template.Context, url_name: str) -> SafeString:
     """Return the attributes of a button that opens the dialog ``url_name`` with the values of its form."""
     return format_html(
-        'type="submit" formaction="{0}" hx-get="{0}" hx-include="closest form" hx-target="#dialog" '
-        'hx-swap="innerHTML"',
+        'formaction="{0}" hx-get="{0}" hx-include="closest form" hx-target="#dialog" hx-swap="innerHTML"',
         reverse(url_name, args=(context["cluster"].slug,)),
     )
 
