@@ -156,11 +156,11 @@ class LimitedConnection(ProtocolWrapper):
 
     def reserve_body(self, owner: Owner, size: int) -> None:
         """Reserve ``size`` bytes of ``owner``'s budget for this request's body. Raises ``BudgetExceeded``."""
-        self.release_body()
+        self.release_body_reservation()
         buffers_for(owner).acquire(owner, size)
         self._reservation = owner, size
 
-    def release_body(self) -> None:
+    def release_body_reservation(self) -> None:
         if self._reservation is not None:
             buffers_for(self._reservation[0]).release(*self._reservation)
             self._reservation = None
@@ -176,7 +176,7 @@ class LimitedConnection(ProtocolWrapper):
 
     def connectionLost(self, reason: Any = None) -> None:
         self.set_deadline(None)
-        self.release_body()
+        self.release_body_reservation()
         self._resume_sending()
         super().connectionLost(reason)
 
@@ -238,7 +238,7 @@ class LimitedRequest(WebRequest):
     def finish(self) -> None:
         # Before the call, which may start on a pipelined request.
         self._connection.is_responding = False
-        self._connection.release_body()
+        self._connection.release_body_reservation()
         super().finish()
 
     async def wait_until_writable(self) -> None:

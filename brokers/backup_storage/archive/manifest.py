@@ -238,7 +238,9 @@ def read_head(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead:
     raw = store.read(name, HEAD_FILE, MAX_FILE_BYTES)
     head = _read_document(raw, keys, ArchiveHead, f"the head of archive {name}")
     if head.archive != name:
-        raise BackupError(f"the head in {name} belongs to archive {head.archive!r:.100}")
+        raise BackupError(
+            f"the head file in {name} belongs to archive {head.archive!r:.100}; check whether it was renamed"
+        )
     return head
 
 

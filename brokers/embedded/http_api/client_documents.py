@@ -30,7 +30,7 @@ def fetch_clients(
         command.after = batch["next"]
 
 
-def _endpoints(row: Row) -> list[tuple[str, int]]:
+def _parse_client_and_node_addresses(row: Row) -> list[tuple[str, int]]:
     """Return the host and port of the client, and those of the node."""
     if " -> " not in row["address"]:  # The local end of a shovel or federation link has no socket.
         return [("unknown", 0)] * 2
@@ -42,7 +42,8 @@ def connection_name(row: Row) -> str:
     if " -> " not in row["address"]:
         return str(row["address"])
     return " -> ".join(
-        f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in _endpoints(row)
+        f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        for host, port in _parse_client_and_node_addresses(row)
     )
 
 
@@ -53,12 +54,12 @@ def address_of(name: str) -> str:
 
 def connection_details(row: Row) -> dict[str, Any]:
     """Return RabbitMQ's ``connection_details`` object: the connection name, peer host and peer port."""
-    host, port = _endpoints(row)[0]
+    host, port = _parse_client_and_node_addresses(row)[0]
     return {"name": connection_name(row), "peer_host": host, "peer_port": port}
 
 
 def connection_document(row: Row) -> dict[str, Any]:
-    host, port = _endpoints(row)[1]
+    host, port = _parse_client_and_node_addresses(row)[1]
     tls_version, cipher = row["tls_session"] or (None, None)
     return {
         **connection_details(row),

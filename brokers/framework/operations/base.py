@@ -224,7 +224,7 @@ class OperationType(ABC, Generic[P]):
 
     @final
     def load(self, values: Mapping[str, Any] | Parameters) -> P:
-        """Return trusted or stored ``values`` as the operation's model. Use ``parse_parameters`` for requests."""
+        """Return trusted or stored ``values`` as the parameter model. Use ``parse_parameters`` for requests."""
         return self.parameter_model.load(values)
 
     def target(self, params: P) -> str:

@@ -51,7 +51,7 @@ class OperationView(ClusterView):
     fields_template: ClassVar[str] = "operations/_inputs.html"
     """The template with the operation's own fields. Its context includes ``form``."""
     inputs: ClassVar[tuple[str, ...]] = ()
-    """The parameters whose inputs are derived from the operation's model.
+    """The parameters whose inputs are derived from the parameter model.
 
     ``operations/_inputs.html`` renders all of them. A custom layout includes ``operations/_input.html`` for each.
     """
@@ -90,7 +90,7 @@ class OperationView(ClusterView):
 
     @final
     def params(self, form: QueryDict) -> dict[str, Any]:
-        """Return the values for the operation's model. Raises ``ValueError``.
+        """Return the values for the parameter model. Raises ``ValueError``.
 
         Each field comes from the first of these sources that has it: ``fixed_params``, the URL, the view's method
         ``clean_<field>(form)``, the input with the field's name, and ``get_initial()``.

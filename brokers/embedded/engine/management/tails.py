@@ -87,7 +87,9 @@ class TailsApi(ManagementApi):
                 self._queues.exchange_taps.add(vhost.name, name, tail.sampler)
                 self._broker.router.invalidate_routes()
         elif (tail.vhost, tail.kind, tail.name, tail.sampler.search) != (vhost.name, kind, name, query):
-            raise conflict(f"tail {tail_id!r:.80} has another source or search; use a new ID")
+            raise conflict(
+                f"live tail {tail_id!r:.80} already exists for another queue, exchange or search; use a new ID"
+            )
         if tail.expiry is not None:
             tail.expiry.cancel()
         tail.expiry = loop.call_later(LEASE_S, self._stop, tail_id)

@@ -65,13 +65,13 @@ def list_bindings_to_queue(request: Request, vhost: str, name: str) -> Response:
 @routes.add("GET", _BINDINGS_PATH)
 def list_bindings_between(request: Request, **path: str) -> Response:
     """List the bindings from an exchange to a queue (`q`) or an exchange (`e`)."""
-    return _list(request, api.ListBindings.from_row(_endpoints(**path)))
+    return _list(request, api.ListBindings.from_row(_binding_from_path(**path)))
 
 
 @routes.add("POST", _BINDINGS_PATH)
 def create_binding(request: Request, **path: str) -> Response:
     """Bind a queue or an exchange. The `Location` header names the binding."""
-    endpoints, body = _endpoints(**path), request.parse(_Binding)
+    endpoints, body = _binding_from_path(**path), request.parse(_Binding)
     routing_key, arguments = body.routing_key or "", body.arguments or {}
     binding = replace(endpoints, routing_key=routing_key, arguments=table_to_control(arguments))
     change_topology(request, api.Bind(binding))
@@ -84,17 +84,17 @@ def create_binding(request: Request, **path: str) -> Response:
 @routes.add("GET", _BINDINGS_PATH + "/{key}")
 def get_binding(request: Request, key: str, **path: str) -> Response:
     """Return the binding whose `properties_key` is `key`."""
-    return item_response(request, _document(_find(request, _endpoints(**path), key)))
+    return item_response(request, _document(_find(request, _binding_from_path(**path), key)))
 
 
 @routes.add("DELETE", _BINDINGS_PATH + "/{key}")
 def delete_binding(request: Request, key: str, **path: str) -> Response:
     """Delete the binding whose `properties_key` is `key`."""
-    change_topology(request, api.Unbind(_find(request, _endpoints(**path), key)))
+    change_topology(request, api.Unbind(_find(request, _binding_from_path(**path), key)))
     return NO_CONTENT
 
 
-def _endpoints(vhost: str, source: str, kind: str, destination: str) -> Binding:
+def _binding_from_path(vhost: str, source: str, kind: str, destination: str) -> Binding:
     """Return a ``Binding`` with only the source and destination from a URL path. ``kind`` is "q" or "e"."""
     if kind not in ("q", "e"):
         raise not_found()

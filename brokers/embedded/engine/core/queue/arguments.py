@@ -44,20 +44,20 @@ Validator = Callable[[object], str | None]
 """Returns RabbitMQ's error text for an invalid value, or None if the value is valid."""
 
 
-def _integer(value: object) -> str | None:
+def _check_integer(value: object) -> str | None:
     if not isinstance(value, int) or type_name(value) not in ("signedint", "long"):
         return f'"expected integer, got {type_name(value)}"'
     return f"{{value_too_large,{value}}}" if value > MAX_LONG else None
 
 
-def _non_negative(value: object) -> str | None:
-    problem = _integer(value)
+def _check_non_negative(value: object) -> str | None:
+    problem = _check_integer(value)
     return (
         f"{{value_negative,{value}}}" if problem is None and isinstance(value, int) and value < 0 else problem
     )
 
 
-def _at_most(limit: int, error_name: str, base_check: Validator = _non_negative) -> Validator:
+def _at_most(limit: int, error_name: str, base_check: Validator = _check_non_negative) -> Validator:
     def check(value: object) -> str | None:
         problem = base_check(value)
         return (
@@ -69,22 +69,22 @@ def _at_most(limit: int, error_name: str, base_check: Validator = _non_negative)
     return check
 
 
-def _positive(value: object) -> str | None:
-    return _non_negative(value) or ("{value_zero,0}" if value == 0 else None)
+def _check_positive(value: object) -> str | None:
+    return _check_non_negative(value) or ("{value_zero,0}" if value == 0 else None)
 
 
-def _boolean(value: object) -> str | None:
+def _check_boolean(value: object) -> str | None:
     return None if isinstance(value, bool) else f"{{unacceptable_type,{type_name(value)}}}"
 
 
-def _string(value: object) -> str | None:
+def _check_string(value: object) -> str | None:
     return None if isinstance(value, str) else f"{{unacceptable_type,{type_name(value)}}}"
 
 
-def _short_string(value: object) -> str | None:
+def _check_short_string(value: object) -> str | None:
     """Validate a name or routing key, which must fit in an AMQP short string."""
     if not isinstance(value, str):
-        return _string(value)
+        return _check_string(value)
     try:
         short_string(value)
     except ValueError as error:
@@ -92,8 +92,8 @@ def _short_string(value: object) -> str | None:
     return None
 
 
-def _exchange_name(value: object) -> str | None:
-    if (problem := _short_string(value)) is not None:
+def _check_exchange_name(value: object) -> str | None:
+    if (problem := _check_short_string(value)) is not None:
         return problem
     try:
         join_route(str(value), "")
@@ -102,33 +102,33 @@ def _exchange_name(value: object) -> str | None:
     return None
 
 
-def _header_name(value: object) -> str | None:
-    return _short_string(value) or (None if value else "the name of a header must not be empty")
+def _check_header_name(value: object) -> str | None:
+    return _check_short_string(value) or (None if value else "the name of a header must not be empty")
 
 
 def _one_of(choices: tuple[str, ...], error_name: str) -> Validator:
     def check(value: object) -> str | None:
-        problem = _string(value)
+        problem = _check_string(value)
         return error_name if problem is None and value not in choices else problem
 
     return check
 
 
-def _queue_type(value: object) -> str | None:
-    problem = _string(value)
+def _check_queue_type(value: object) -> str | None:
+    problem = _check_string(value)
     return (
         f"\"unsupported queue type '{value}'\"" if problem is None and value not in QUEUE_TYPES else problem
     )
 
 
-def _queue_version(value: object) -> str | None:
-    problem = _non_negative(value)
+def _check_queue_version(value: object) -> str | None:
+    problem = _check_non_negative(value)
     return f"\"unsupported queue version '{value}'\"" if problem is None and value not in (1, 2) else problem
 
 
-def _retry_backoff(value: object) -> str | None:
+def _check_retry_backoff(value: object) -> str | None:
     if not isinstance(value, str):
-        return _string(value)
+        return _check_string(value)
     try:
         parse_backoff(value)
     except ValueError as error:
@@ -150,8 +150,8 @@ def parse_backoff(text: str) -> tuple[int, ...]:
     return tuple(delays)
 
 
-def _max_age(value: object) -> str | None:
-    return _string(value) or ("invalid_max_age" if parse_age(str(value)) is None else None)
+def _check_max_age(value: object) -> str | None:
+    return _check_string(value) or ("invalid_max_age" if parse_age(str(value)) is None else None)
 
 
 def parse_age(text: str) -> int | None:
@@ -160,8 +160,8 @@ def parse_age(text: str) -> int | None:
     return int(match[1]) * _SECONDS[match[2]] * 1000 or None if match is not None else None
 
 
-def _filter_size(value: object) -> str | None:
-    return _non_negative(value) or (None if value in range(16, 256) else "it must be from 16 to 255")
+def _check_filter_size(value: object) -> str | None:
+    return _check_non_negative(value) or (None if value in range(16, 256) else "it must be from 16 to 255")
 
 
 def parse_rate(value: object) -> float | None:
@@ -176,36 +176,38 @@ def parse_rate(value: object) -> float | None:
     return float(value) if MIN_RATE <= value <= MAX_RATE else None
 
 
-def _delivery_rate(value: object) -> str | None:
+def _check_delivery_rate(value: object) -> str | None:
     return f"it must be {VALID_RATES_TEXT}" if parse_rate(value) is None else None
 
 
 def _positive_integer_up_to(limit: int) -> Validator:
     def check(value: object) -> str | None:
-        is_valid = _integer(value) is None and value in range(1, limit + 1)
+        is_valid = _check_integer(value) is None and value in range(1, limit + 1)
         return None if is_valid else f"it must be an integer from 1 to {limit}"
 
     return check
 
 
-def _breaker_backoff(value: object) -> str | None:
-    return _retry_backoff(value) or (None if all(parse_backoff(str(value))) else "a delay must not be 0")
+def _check_breaker_backoff(value: object) -> str | None:
+    return _check_retry_backoff(value) or (
+        None if all(parse_backoff(str(value))) else "a delay must not be 0"
+    )
 
 
 GATE_ARGUMENTS: Mapping[str, Validator] = {
-    "x-delivery-paused": _boolean,
-    "x-delivery-rate": _delivery_rate,
+    "x-delivery-paused": _check_boolean,
+    "x-delivery-rate": _check_delivery_rate,
     "x-breaker-threshold": _positive_integer_up_to(99),
     "x-breaker-window": _positive_integer_up_to(MAX_BREAKER_WINDOW),
     "x-breaker-min-deliveries": _positive_integer_up_to(MAX_BREAKER_WINDOW),
-    "x-breaker-backoff": _breaker_backoff,
+    "x-breaker-backoff": _check_breaker_backoff,
     "x-breaker-probes": _positive_integer_up_to(100),
 }
 """The arguments of the dispatch gate (see ``gate``)."""
 STREAM_ARGUMENTS: Mapping[str, Validator] = {
-    "x-max-age": _max_age,
+    "x-max-age": _check_max_age,
     "x-stream-max-segment-size-bytes": _at_most(MAX_SEGMENT_BYTES, "value_too_large"),
-    "x-stream-filter-size-bytes": _filter_size,
+    "x-stream-filter-size-bytes": _check_filter_size,
 }
 """Arguments that only streams accept."""
 DELAYED_RETRY_ARGUMENTS: Mapping[str, Validator] = {
@@ -214,49 +216,52 @@ DELAYED_RETRY_ARGUMENTS: Mapping[str, Validator] = {
     "x-delayed-retry-max": _at_most(MAX_TTL_MS, "value_too_large"),
 }
 """RabbitMQ 4.3's arguments for delaying the redelivery of requeued messages."""
-TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {**GATE_ARGUMENTS, GROUP_HEADER: _header_name}
+TRAFFIC_CONTROL_ARGUMENTS: Mapping[str, Validator] = {**GATE_ARGUMENTS, GROUP_HEADER: _check_header_name}
 """The arguments of the dispatch gate and of message groups. RabbitMQ has none of them."""
 QUEUE_ARGUMENTS: Mapping[str, Validator] = {
-    QUEUE_TYPE: _queue_type,
-    "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _positive),
+    QUEUE_TYPE: _check_queue_type,
+    "x-expires": _at_most(MAX_TTL_MS, "value_too_large", _check_positive),
     "x-message-ttl": _at_most(MAX_TTL_MS, "value_too_large"),
-    DEAD_LETTER_EXCHANGE: _exchange_name,
-    DEAD_LETTER_KEY: _short_string,
+    DEAD_LETTER_EXCHANGE: _check_exchange_name,
+    DEAD_LETTER_KEY: _check_short_string,
     "x-dead-letter-strategy": _one_of(("at-most-once", "at-least-once"), "invalid_dlx_strategy"),
-    "x-max-length": _non_negative,
-    "x-max-length-bytes": _non_negative,
-    "x-max-in-memory-length": _non_negative,
-    "x-max-in-memory-bytes": _non_negative,
+    "x-max-length": _check_non_negative,
+    "x-max-length-bytes": _check_non_negative,
+    "x-max-in-memory-length": _check_non_negative,
+    "x-max-in-memory-bytes": _check_non_negative,
     "x-max-priority": _at_most(MAX_PRIORITY, "max_value_exceeded"),
     "x-overflow": _one_of(("drop-head", "reject-publish", "reject-publish-dlx"), "invalid_overflow"),
     "x-queue-mode": _one_of(("default", "lazy"), "invalid_queue_mode"),
-    "x-queue-version": _queue_version,
-    "x-single-active-consumer": _boolean,
-    "x-delivery-limit": _integer,
-    "x-retry-attempts": _non_negative,
-    "x-retention-bytes": _non_negative,
-    "x-retention-ms": _non_negative,
-    "x-retry-backoff": _retry_backoff,
+    "x-queue-version": _check_queue_version,
+    "x-single-active-consumer": _check_boolean,
+    "x-delivery-limit": _check_integer,
+    "x-retry-attempts": _check_non_negative,
+    "x-retention-bytes": _check_non_negative,
+    "x-retention-ms": _check_non_negative,
+    "x-retry-backoff": _check_retry_backoff,
     **DELAYED_RETRY_ARGUMENTS,
     **TRAFFIC_CONTROL_ARGUMENTS,
-    "x-quorum-initial-group-size": _positive,
+    "x-quorum-initial-group-size": _check_positive,
     "x-queue-leader-locator": _one_of(
         ("client-local", "balanced", "random", "least-leaders"), "invalid_queue_locator_arg"
     ),
     "x-queue-master-locator": _one_of(("client-local", "min-masters", "random"), "invalid_queue_locator_arg"),
-    "x-consumer-timeout": _non_negative,
+    "x-consumer-timeout": _check_non_negative,
     **STREAM_ARGUMENTS,
 }
 """All supported queue arguments and their validators. Unknown arguments are stored but ignored."""
 
 _ALLOWED_FOR_STREAMS = {QUEUE_TYPE, "x-max-length-bytes", "x-queue-leader-locator", *STREAM_ARGUMENTS}
 DEDUPLICATION_SETTINGS: Mapping[str, Validator] = {
-    "x-message-deduplication": _boolean,
-    "x-cache-size": _positive,
-    "x-cache-ttl": _positive,
+    "x-message-deduplication": _check_boolean,
+    "x-cache-size": _check_positive,
+    "x-cache-ttl": _check_positive,
 }
 """Deduplication policy keys. RabbitMQ's plugin includes the ``x-`` prefix in them."""
-CONSUMER_ARGUMENTS: Mapping[str, Validator] = {"x-priority": _integer, "x-consumer-timeout": _non_negative}
+CONSUMER_ARGUMENTS: Mapping[str, Validator] = {
+    "x-priority": _check_integer,
+    "x-consumer-timeout": _check_non_negative,
+}
 
 
 def check_queue_arguments(description: str, arguments: Arguments) -> None:

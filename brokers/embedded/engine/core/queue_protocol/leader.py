@@ -338,7 +338,7 @@ class QueueLeader:
             or settlements.is_due(
                 now,
                 piggyback=bool(publishes or settlement_entries or others),
-                is_urgent=self.dispatcher.groups is not None and self._waits_for_acks(),
+                is_urgent=self.dispatcher.groups is not None and self._has_client_awaiting_ack_commit(),
             )
         ):
             settlement_entries[:0] = settlements.take_entries(now)
@@ -379,7 +379,7 @@ class QueueLeader:
             others.append(self.deliveries.watermark_entry())
         return others
 
-    def _waits_for_acks(self) -> bool:
+    def _has_client_awaiting_ack_commit(self) -> bool:
         """Return whether a client is idle until a committed ack releases the next message of a group."""
         dispatcher = self.dispatcher
         return bool(

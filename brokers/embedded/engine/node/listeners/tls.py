@@ -148,9 +148,9 @@ def from_environment(
 ) -> TlsSettings | None:
     """Return the TLS settings, or None if TLS is off. Raise ``ConfigError`` if they are incomplete.
 
-    With ``MQ_AMQPS_PORT``, node i of the machine listens on that port + i. Otherwise the ports count down
-    from the one below the first node's AMQP port (5671, 5670, 5669 for 5672, 5673, 5674), because the ports
-    above it are in use. They also do if ``MQ_AMQPS_PORT`` is that port, as in most RabbitMQ configurations.
+    By default, the TLS ports count down from the port below the first node's AMQP port (5671, 5670, 5669 for
+    5672, 5673, 5674), because the ports above it are in use. If ``MQ_AMQPS_PORT`` is any other port than that
+    first default, node i of the machine listens on ``MQ_AMQPS_PORT`` + i.
     """
     env = Environment(environment)
     if not (env.MQ_TLS_CERT or env.MQ_TLS_KEY or env.MQ_TLS_CA or env.MQ_TLS_VERIFY):
