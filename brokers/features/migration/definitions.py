@@ -1,0 +1,85 @@
+"""Copies definitions between the two clusters of a migration, in either direction. Nothing is overwritten."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from brokers.adapters.definition_items import (
+    Definitions,
+    Item,
+    Omission,
+    compare,
+    definitions_of,
+    items_of,
+    without_link_resources,
+)
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Content
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX
+from brokers.adapters.rabbitmq.tails import QUEUE_PREFIX as TAIL_QUEUE_PREFIX
+
+CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX, TAIL_QUEUE_PREFIX)
+"""The name prefixes of the objects that the console creates for its own use."""
+
+
+def select_items(definitions: Definitions, vhosts: Collection[str] | None = None) -> list[Item]:
+    """Return the definitions that a migration of ``vhosts`` (default: all) copies.
+
+    For some virtual hosts, only the users with permissions in them are included.
+    """
+    items = [item for item in items_of(without_link_resources(definitions)) if not item.is_cluster_identity]
+    skipped = {item for item in items if _stays_behind(item)}
+    items = [item for item in items if skipped.isdisjoint((item, *item.ends))]
+    if vhosts is None:
+        return items
+    users = {item["user"] for item in items if item.section == "permissions" and item["vhost"] in vhosts}
+    names = {"vhosts": vhosts, "users": users}
+    return [
+        item
+        for item in items
+        if (
+            item["name"] in names[item.section] if item.section in names else item["vhost"] in (None, *vhosts)
+        )
+    ]
+
+
+def _stays_behind(item: Item) -> bool:
+    # A client declares its auto-delete queue when it connects. Until then, a copy would fill without a consumer.
+    if item.is_reserved or (item.section == "queues" and item["auto_delete"]):
+        return True
+    return str(item["name"] or item["user"]).startswith(CONSOLE_PREFIXES)
+
+
+def _absent_items(source: Cluster, target: Content, vhosts: Collection[str] | None) -> list[Item]:
+    """Return the items to copy that the target's export lacks, which includes the transient ones."""
+    items = select_items(source.content().definitions()[1], vhosts)
+    # A link that cannot be created in the paused state would run on both clusters.
+    wanted = [item for item in items if target.pauses_restored_links or not item.is_link]
+    return compare(wanted, target.definitions()[1])[0]
+
+
+def sync_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Omission]:
+    """Create the definitions of ``vhosts`` (default: all) that ``target`` lacks, and return the rejected ones.
+
+    Shovels and upstreams are created paused, and are left out if ``target`` is RabbitMQ. Raises ``ClusterError``.
+    """
+    content = target.content()
+    absent = _absent_items(source, content, vhosts)
+    return content.import_definitions(definitions_of(absent)) if absent else []
+
+
+def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:
+    """Return the definitions that ``sync_definitions`` would have to create. Raises ``ClusterError``."""
+    content = target.content()
+    absent = _absent_items(source, content, vhosts)
+    transient = {
+        item for item in absent if item.section in ("queues", "exchanges") and not content.exports(item)
+    }
+    return [
+        item
+        for item in absent
+        if transient.isdisjoint((item, *item.ends))
+        or (item.section == "queues" and not target.has_queue((item["vhost"], item["name"])))
+    ]
