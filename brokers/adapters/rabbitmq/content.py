@@ -39,6 +39,7 @@ from brokers.adapters.interfaces.content import (
     SourceKey,
     TimeIndex,
 )
+from brokers.adapters.rabbitmq import link_pauses
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.stream import Stream, offset_after
@@ -113,6 +114,12 @@ class RabbitMQContent(Content):
         sections = for_backup({section: document.get(section, []) for section in SECTIONS})
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
         sections["queues"] = [with_default_type(row, "classic") for row in sections["queues"]]
+        sections["parameters"] = [
+            {**row, "value": link_pauses.as_resumed(row["value"]), "paused": True}
+            if Item("parameters", row).is_link and link_pauses.is_paused(row["value"])
+            else row
+            for row in sections["parameters"]
+        ]
         return str(ids.get("internal_cluster_id", "")), sections
 
     def adapt_definitions(self, definitions: Definitions) -> Definitions:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from brokers.adapters.compat.policies import policy_of
@@ -23,6 +24,7 @@ from brokers.adapters.health import (
     find_missing_upstreams,
     sort_links,
 )
+from brokers.adapters.rabbitmq import link_pauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import applications
@@ -93,22 +95,27 @@ class HealthChecks:
         for vhost, name in missing:
             row = {"vhost": vhost, "name": name, "state": UNKNOWN if vhost in hidden else NOT_RUNNING}
             shovels.append(_shovel(row, defined[vhost, name]))
-        return {"shovels": sort_links(shovels), "incomplete": incomplete}
+        return {"shovels": sort_links(_with_pauses(shovels, definitions)), "incomplete": incomplete}
 
     def _check_federation(self) -> Findings:
         statuses, definitions, incomplete = self._read_plugin(
             "rabbitmq_federation", "federation-links", "federation-upstream"
         )
-        links = sort_links(map(_federation_link, statuses or ()))
+        links = sort_links(_with_pauses(map(_federation_link, statuses or ()), definitions))
         counts = Counter((link.vhost, link.name) for link in links)
-        uris = {(row["vhost"], row["name"]): redact_uris(row["value"].get("uri")) for row in definitions}
+        values = {(row["vhost"], row["name"]): row["value"] for row in definitions}
         upstreams = tuple(
-            Upstream(*key, uri, None if statuses is None else counts[key])
-            for key, uri in sorted(uris.items())
+            Upstream(
+                *key,
+                redact_uris(value.get("uri")),
+                None if statuses is None else counts[key],
+                link_pauses.is_paused(value),
+            )
+            for key, value in sorted(values.items())
         )
         if statuses is not None and not incomplete:
             policies = map(policy_of, self._get_optional("policies") or ())
-            links = sort_links((*links, *find_missing_upstreams(policies, uris)))
+            links = sort_links((*links, *find_missing_upstreams(policies, values)))
         return {"federation_links": links, "upstreams": upstreams, "incomplete": incomplete}
 
     def _read_plugin(self, plugin: str, path: str, component: str) -> tuple[list[Row] | None, list[Row], str]:
@@ -219,6 +226,15 @@ def _partitions(views: Sequence[_NodeView]) -> tuple[Partition, ...]:
     return tuple(
         Partition(node, tuple(sorted(peers))) for node, peers in sorted(unreachable.items()) if peers
     )
+
+
+def _with_pauses(links: Iterable[Link], definitions: Iterable[Row]) -> list[Link]:
+    """Report the links that a migration has paused as such. RabbitMQ reports them as failed."""
+    paused = {(row["vhost"], row["name"]) for row in definitions if link_pauses.is_paused(row["value"])}
+    return [
+        replace(link, state="paused", error="") if (link.vhost, link.name) in paused else link
+        for link in links
+    ]
 
 
 def _reported_shovels(statuses: Iterable[Row], defined: Mapping[tuple[str, str], Row]) -> list[Link]:

@@ -11,6 +11,7 @@ from brokers.adapters.compat.releases import LOCAL_SHOVELS_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, LinkKey, Shovels
+from brokers.adapters.rabbitmq import link_pauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
@@ -58,6 +59,16 @@ class RabbitMQShovels(Shovels):
             return dict(self._api.get("parameters", *key)["value"])
         except NotFound:
             return None
+
+    def set_paused(self, key: LinkKey, is_paused: bool) -> None:
+        """Pause or resume a link by editing it. RabbitMQ then deletes the link's own queue, with its messages."""
+        if (value := self.find(key)) is None:
+            raise NotFound(_("The link %s does not exist.") % key.name)
+        if is_paused != link_pauses.is_paused(value):
+            self.put(key, link_pauses.as_paused(value) if is_paused else link_pauses.as_resumed(value))
+
+    def is_paused(self, key: LinkKey) -> bool:
+        return link_pauses.is_paused(self.find(key) or {})
 
     def delete(self, key: LinkKey) -> None:
         self._api.delete("parameters", *key)

@@ -162,7 +162,9 @@ class FederatedExchangeLink(_FederationLink):
             definition.max_hops,
             {own_name, self.checkpoint.get("cluster_name", own_name)},
         )
-        await self.save_checkpoint(self.checkpoint or {"queue": name_queue(hop), "cluster_name": own_name})
+        await self.save_checkpoint(
+            self.checkpoint or {"queue": name_queue(hop.upstream, hop.downstream), "cluster_name": own_name}
+        )
         queue: str = self.checkpoint["queue"]
         upstream = UpstreamExchange(source.call, hop, definition, queue)
         await upstream.declare(exchange)

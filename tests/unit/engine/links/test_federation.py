@@ -110,7 +110,7 @@ def test_repeated_visits_do_not_grow_the_header() -> None:
 
 def test_long_queue_names_stay_distinct() -> None:
     upstream = Location("up", "/", "é" * 127)
-    names = {name_queue(ExchangeHop("", upstream, Location("down", vhost, "x"), 1, ())) for vhost in "ab"}
+    names = {name_queue(upstream, Location("down", vhost, "x")) for vhost in "ab"}
     assert [len(name.encode()) <= MAX_QUEUE_NAME_BYTES for name in names] == [True, True]
 
 

@@ -17,7 +17,7 @@ from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.table import Int64, Table
 from brokers.embedded.engine.core.links.definitions import UpstreamDefinition
-from brokers.embedded.engine.core.links.hops import ExchangeHop
+from brokers.embedded.engine.core.links.hops import ExchangeHop, Location
 from brokers.embedded.engine.core.messages.table_values import Arguments
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE
 from brokers.embedded.engine.core.metadata.topology import Exchange
@@ -49,9 +49,8 @@ async def declare_if_missing(call: Call, declaration: m.QueueDeclare | m.Exchang
         await call(declaration)
 
 
-def name_queue(hop: ExchangeHop) -> str:
+def name_queue(upstream: Location, downstream: Location) -> str:
     """Return RabbitMQ's name for the link's queue. One that is too long ends with a hash."""
-    upstream, downstream = hop.upstream, hop.downstream
     name = f"federation: {upstream.exchange} -> {downstream.cluster_name}"
     if downstream.vhost != upstream.vhost:
         name += f":{downstream.vhost}:{downstream.exchange}"

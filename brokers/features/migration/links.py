@@ -1,0 +1,341 @@
+"""Transfers shovels and federation links between RabbitMQ and the embedded cluster.
+
+A link that *takes* messages from a queue stops before its successor starts, and the messages wait in that queue.
+A link that *copies* messages from an exchange has a queue of its own, which is deleted when the link stops. Its
+successor therefore starts first, and messages that are published during these seconds can arrive twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+from brokers.adapters.amqp.client import connect
+from brokers.adapters.definition_items import Definitions, Item, items_of
+from brokers.adapters.errors import ClusterError, NotFound
+from brokers.adapters.health import Health, Link
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
+from brokers.embedded.engine.core.links.definitions import (
+    ShovelDefinition,
+    UpstreamDefinition,
+    parse_link,
+)
+from brokers.embedded.engine.core.links.hops import Location
+from brokers.embedded.engine.core.links.upstream import name_queue
+from brokers.embedded.engine.core.metadata.parameters import default_vhost
+from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
+from brokers.framework.operations.base import PreconditionFailed
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.text.translatable import gettext as _
+
+logger = logging.getLogger(__name__)
+
+START_TIMEOUT_S: Final = 30.0
+"""Time to wait for a link that takes messages. If it stays down, they wait at its source."""
+IN_FLIGHT_PERIOD_S: Final = 2.0
+"""Time in which a running link forwards the messages that it has already received."""
+UNKNOWN_BACKLOG_PERIOD_S: Final = 30.0
+"""Time in which a running link is assumed to forward a backlog that cannot be counted."""
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+
+
+def _read_links(cluster: Cluster, vhosts: Sequence[str] | None = None) -> dict[LinkKey, Item]:
+    """Return the users' shovels and upstreams in ``vhosts``, or in all virtual hosts."""
+    return {
+        LinkKey(item["component"], item["vhost"], item["name"]): item
+        for item in items_of(cluster.content().definitions()[1], "parameters")
+        if item.is_link
+        and not item["name"].startswith(MOVE_PREFIX)
+        and (vhosts is None or item["vhost"] in vhosts)
+    }
+
+
+def _parse(item: Item) -> ShovelDefinition | UpstreamDefinition | None:
+    """Return a link's definition, or None if only RabbitMQ can run it. The import reports the reason."""
+    with suppress(ValueError):
+        return parse_link(item["component"], item["value"])
+    return None
+
+
+def linked_vhosts(rabbitmq: Cluster, vhost: str) -> list[str]:
+    """Return ``vhost`` and the virtual hosts that links connect with it, directly or through others."""
+    groups = [
+        {key.vhost}
+        | {uri.vhost or default_vhost(key.component, key.vhost) for uri in definition.uris if uri.is_local}
+        for key, item in _read_links(rabbitmq).items()
+        if (definition := _parse(item))
+    ]
+    existing = {row.name for row in rabbitmq.administration().vhosts()}
+    linked = [vhost]
+    for name in linked:  # The list grows during the loop.
+        linked += {other for group in groups if name in group for other in group & existing}.difference(
+            linked
+        )
+    return sorted(linked)
+
+
+def without_suspension(definitions: Definitions) -> Definitions:
+    return definitions
+
+
+@dataclass
+class _Side:
+    """A cluster, and the status of its links as of the current poll."""
+
+    cluster: Cluster
+    is_rabbitmq: bool
+
+    @cached_property
+    def health(self) -> Health:
+        return self.cluster.health() or Health()
+
+    def refresh(self) -> None:
+        self.__dict__.pop("health", None)
+
+    def links_of(self, key: LinkKey) -> list[Link]:
+        return [link for link in self.health.links if (link.component, link.vhost, link.name) == key]
+
+    def has_status(self, key: LinkKey) -> bool:
+        """Return whether the links' status is readable. On RabbitMQ, that needs a management plugin."""
+        return ("shovels" if key.component == "shovel" else "federation") not in self.health.unreadable
+
+    def describe_failure(self, key: LinkKey) -> str:
+        """Return the error or the state of a link that should run and does not, or ``""``."""
+        return next((link.error or link.state for link in self.links_of(key) if link.is_down), "")
+
+
+def transfer_links(
+    rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+) -> Iterator[str]:
+    """Make the links of ``vhosts`` run only on the new side, and yield a progress note after each poll.
+
+    The caller waits between polls. All state is read from the clusters, so another process can start again at any
+    point. A link that only one side defines stays as it is. Raises ``ClusterError``.
+    """
+    old, new = _choose_sides(rabbitmq, embedded, to_rabbitmq=to_rabbitmq)
+    old_items, new_items = _read_links(old.cluster, vhosts), _read_links(new.cluster, vhosts)
+    transfers = {
+        key: _LinkTransfer(key, item, old, new).steps()
+        for key, item in old_items.items()
+        # A link that is paused on the old side was already stopped, so its successor must start.
+        if key in new_items and (new_items[key]["paused"] or not item["paused"])
+    }
+    while transfers:
+        notes = {key: note for key, steps in transfers.items() if (note := next(steps, ""))}
+        transfers = {key: transfers[key] for key in notes}
+        if notes:
+            yield format_names([f"{key.name}: {note}" for key, note in notes.items()])
+        old.refresh()
+        new.refresh()
+
+
+def _choose_sides(rabbitmq: Cluster, embedded: Cluster, *, to_rabbitmq: bool) -> tuple[_Side, _Side]:
+    """Return the old and the new side."""
+    sides = _Side(rabbitmq, is_rabbitmq=True), _Side(embedded, is_rabbitmq=False)
+    return (sides[1], sides[0]) if to_rabbitmq else sides
+
+
+class _LinkTransfer:
+    """The transfer of one shovel, or of all links of one upstream."""
+
+    def __init__(self, key: LinkKey, item: Item, old: _Side, new: _Side) -> None:
+        self._key, self._item, self._old, self._new = key, item, old, new
+        self._definition = _parse(item)
+
+    def steps(self) -> Iterator[str]:
+        with suppress(NotFound):  # The operator has deleted the link.
+            if self._item["paused"] or not self._copies_messages():
+                yield from self._stop_then_start()
+            else:
+                yield from self._start_then_stop()
+
+    def _stop_then_start(self) -> Iterator[str]:
+        self._old.cluster.shovels().set_paused(self._key, True)
+        yield _("stopping")
+        self._new.cluster.shovels().set_paused(self._key, False)
+        deadline = time.monotonic() + START_TIMEOUT_S
+        yield _("starting")
+        while self._new.describe_failure(self._key) and time.monotonic() < deadline:
+            yield _("starting")
+
+    def _start_then_stop(self) -> Iterator[str]:
+        key, old, new = self._key, self._old, self._new
+        self._refuse_shared_queue()
+        new.cluster.shovels().set_paused(key, False)
+        yield _("starting")
+        yield from self._wait(self._describe_missing_successor, 0 if new.has_status(key) else START_TIMEOUT_S)
+        yield from self._wait_for_backlog()
+        if old.is_rabbitmq:
+            old.cluster.shovels().set_paused(key, True)
+            return
+        # A paused link of the embedded cluster keeps its queue, which would grow without a limit.
+        old.cluster.shovels().delete(key)
+        yield from self._wait(lambda: "", IN_FLIGHT_PERIOD_S)
+        old.cluster.content().import_definitions({"parameters": [self._item.row]})
+
+    def _copies_messages(self) -> bool:
+        if isinstance(shovel := self._definition, ShovelDefinition):
+            return shovel.src_exchange is not None or OFFSET_ARGUMENT in shovel.src_consumer_args
+        return not self._old.has_status(self._key) or bool(self._federated_exchanges(self._old))
+
+    def _federated_exchanges(self, side: _Side) -> set[str]:
+        links = side.links_of(self._key)
+        return {link.destination.resource for link in links if link.type == "exchange" and link.node}
+
+    def _refuse_shared_queue(self) -> None:
+        names = {side.cluster.snapshot().cluster_name for side in (self._old, self._new)}
+        if self._key.component != "shovel" and len(names) == 1:
+            raise PreconditionFailed(
+                _(
+                    "Both clusters are named %s, so their federation links would share the upstream queues, which "
+                    "RabbitMQ deletes when its links stop. Rename the embedded cluster with set_cluster_name."
+                )
+                % names.pop()
+            )
+
+    def _describe_missing_successor(self) -> str:
+        key, new = self._key, self._new
+        if failure := new.describe_failure(key):
+            return _("waiting for the new link to run (%s)") % failure
+        is_incomplete = any(link.is_paused for link in new.links_of(key)) or (
+            self._federated_exchanges(self._old) - self._federated_exchanges(new)
+        )
+        return _("starting") if new.has_status(key) and is_incomplete else ""
+
+    def _wait(self, describe_obstacle: Callable[[], str], period_s: float) -> Iterator[str]:
+        """Yield notes until ``describe_obstacle`` has returned ``""`` for ``period_s``."""
+        clear_since = None
+        while True:
+            obstacle = describe_obstacle()
+            clear_since = None if obstacle else clear_since or time.monotonic()
+            if clear_since and time.monotonic() - clear_since >= period_s:
+                return
+            yield obstacle or _("finishing")
+
+    def _wait_for_backlog(self) -> Iterator[str]:
+        """Yield notes until the old link has forwarded the messages that its successor will never receive."""
+        while (backlog := self._count_backlog()) or self._describe_stalled_predecessor():
+            yield self._describe_stalled_predecessor() or _("%s waiting at the source") % backlog
+        period_s = UNKNOWN_BACKLOG_PERIOD_S if backlog is None else IN_FLIGHT_PERIOD_S
+        yield from self._wait(self._describe_stalled_predecessor, period_s)
+
+    def _describe_stalled_predecessor(self) -> str:
+        has_alarm = any(node.alarms for node in self._old.cluster.snapshot().nodes)
+        if failure := self._old.describe_failure(self._key) or (_("resource alarm") if has_alarm else ""):
+            text = _(
+                "the old link may have a backlog, and does not run (%s); repair it, or delete it if obsolete"
+            )
+            return text % failure
+        return ""
+
+    def _count_backlog(self) -> int | None:
+        """Return the messages at the source that the old links have not received, or None if that is unknown."""
+        links = [link for link in self._old.links_of(self._key) if link.type != "queue"]
+        if (definition := self._definition) is None or not links:
+            return None
+        if isinstance(definition, UpstreamDefinition) and self._old.is_rabbitmq:
+            return self._count_upstream_queues(definition, links)
+        if any(link.backlog is None for link in links):
+            return None
+        prefetch = (
+            definition.src_prefetch_count
+            if isinstance(definition, ShovelDefinition)
+            else definition.prefetch_count
+        )
+        return sum(max(0, (link.backlog or 0) - prefetch) for link in links)
+
+    def _count_upstream_queues(self, upstream: UpstreamDefinition, links: Sequence[Link]) -> int | None:
+        cluster, uri = self._old.cluster, upstream.uris[0]
+        vhost, cluster_name = uri.vhost or self._key.vhost, cluster.snapshot().cluster_name
+        urls = [uri.redacted for uri in upstream.uris]
+        try:
+            client = (
+                cluster.connector(vhost=vhost)()
+                if uri.is_local
+                else connect(urls, uri.user, uri.password, vhost)
+            )
+            with closing(client):
+                return sum(
+                    client.count(
+                        name_queue(
+                            Location(None, vhost, link.source.resource),
+                            Location(cluster_name, link.vhost, link.destination.resource),
+                        )
+                    )[0]
+                    for link in links
+                )
+        except ClusterError as error:
+            logger.info("cannot count the backlog of upstream %r at %s: %s", self._key.name, uri, error)
+            return None
+
+
+def describe_link_problems(
+    rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+) -> Iterator[str]:
+    """Yield a sentence for each link of ``vhosts`` that does not run on exactly the new side."""
+    old, new = _choose_sides(rabbitmq, embedded, to_rabbitmq=to_rabbitmq)
+    old_name, new_name = (_("the embedded cluster"), "RabbitMQ")[:: 1 if to_rabbitmq else -1]
+    new_items = _read_links(new.cluster, vhosts)
+    for key, item in _read_links(old.cluster, vhosts).items():
+        values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
+        if not item["paused"]:
+            yield _("The %(link)s is still active on %(old)s.") % values
+        elif key not in new_items or new_items[key]["paused"]:
+            yield _("The %(link)s is active on neither side. Resume it on %(new)s.") % values
+        elif values["error"]:
+            yield _("The %(link)s does not run on %(new)s: %(error)s") % values
+
+
+def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for each kind of link in ``vhosts`` that needs the operator's attention."""
+    health = rabbitmq.health() or Health()
+    links = {
+        key: definition for key, item in _read_links(rabbitmq, vhosts).items() if (definition := _parse(item))
+    }
+    shovels = {key: link for key, link in links.items() if isinstance(link, ShovelDefinition)}
+    upstreams = {key: link for key, link in links.items() if isinstance(link, UpstreamDefinition)}
+    own_addresses = {address.partition("://")[2] for address in rabbitmq.amqp_addresses()}
+    findings: Mapping[str, list[LinkKey]] = {
+        _(
+            "These links have a URI that may refer to RabbitMQ itself: %s. Before you migrate their virtual host, "
+            "edit the paused copies, and use amqp:///VHOST for this cluster."
+        ): [
+            key
+            for key, link in links.items()
+            if any(
+                uri.host in _LOOPBACK_HOSTS or f"{uri.host}:{uri.port}" in own_addresses for uri in link.uris
+            )
+        ],
+        _(
+            "These links copy messages, so they run on both sides for a few seconds, and can duplicate the "
+            "messages of that time: %s."
+        ): [
+            *(key for key, shovel in shovels.items() if shovel.src_exchange is not None),
+            *(
+                LinkKey("federation-upstream", link.vhost, link.name)
+                for link in health.federation_links
+                if link.type == "exchange" and link.vhost in vhosts
+            ),
+        ],
+        _("These shovels start again at the beginning of their stream or of their count: %s."): [
+            key
+            for key, shovel in shovels.items()
+            if OFFSET_ARGUMENT in shovel.src_consumer_args or shovel.src_delete_after != "never"
+        ],
+        _(
+            "RabbitMQ leaves its queues at these upstreams (resource-cleanup-mode is never): %s. Delete them after "
+            "the migration, or they grow without a limit."
+        ): [key for key, upstream in upstreams.items() if upstream.resource_cleanup_mode == "never"],
+        _("These static shovels are not migrated: %s. Define them as dynamic shovels first."): [
+            LinkKey("shovel", "", link.name) for link in health.shovels if link.type == "static"
+        ],
+    }
+    for text, keys in findings.items():
+        if keys:
+            yield text % format_names(sorted({key.name for key in keys}))
