@@ -39,6 +39,7 @@ from brokers.adapters.errors import (
     TemporarilyUnavailable,
 )
 from brokers.adapters.health import LINK_CHECKS, Health
+from brokers.adapters.installation import Installation, is_loopback
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.cluster import Cluster
@@ -84,6 +85,7 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.rows import Row, parse_row
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
+from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor import amqp_tunnel, console_host
 from brokers.embedded.supervisor.attach import is_attached
@@ -137,6 +139,17 @@ class EmbeddedCluster(Cluster):
     def amqp_addresses(self) -> tuple[str, ...]:
         addresses = [node.amqp for node in self.snapshot().nodes]
         return tuple(address if "://" in address else f"amqp://{address}" for address in addresses)
+
+    def installation(self) -> Installation:
+        nodes = self._call(api.ListNodeDetails())
+        listeners = [listener for node in nodes for listener in node.listeners]
+        amqp = [listener for listener in listeners if listener.protocol.startswith("amqp")]
+        return Installation(
+            frozenset(active_plugins(listener.protocol for listener in listeners)),
+            has_tls=any(listener.tls for listener in amqp),
+            accepts_remote_clients=not all(is_loopback(listener.ip_address) for listener in amqp),
+            max_connections_per_node=min(node.connections_limit for node in nodes),
+        )
 
     def snapshot(self) -> ClusterUpdate:
         return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)

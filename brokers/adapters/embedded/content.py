@@ -28,7 +28,9 @@ from brokers.embedded.engine.core.metadata import passwords
 from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
 from brokers.embedded.engine.core.metadata.policies import check_limits, check_policy
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
+from brokers.embedded.engine.core.routing.patterns import check_pattern
 from brokers.embedded.engine.core.routing.tables import TABLES
+from brokers.embedded.engine.core.routing.topic import check_binding_key
 from brokers.text.translatable import gettext as _
 
 MAX_READ_BYTES: Final = 4 << 20
@@ -54,9 +56,13 @@ class EmbeddedContent(ControlCalls, Content):
         return response["cluster"], response["definitions"]
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
+        items = list(items)
+        topic_exchanges = {item for item in items if item.section == "exchanges" and item["type"] == "topic"}
         for item in items:
             try:
                 reason = _rejection(item)
+                if item.ends and (item["source"] == "amq.topic" or item.ends[0] in topic_exchanges):
+                    check_binding_key(item["routing_key"])
             except AmqpError as error:
                 reason = error.text
             except ValueError as error:
@@ -157,6 +163,9 @@ def _rejection(item: Item) -> str:
         parse_link(item["component"], item["value"])
     elif item.section == "queues":
         check_queue_arguments(f"queue '{item['name']}'", item["arguments"])
+    elif item.section in ("permissions", "topic_permissions"):
+        for name in ("configure", "write", "read"):
+            check_pattern(item[name] or "")
     elif item.section == "users":
         if isinstance(item["limits"], dict):
             check_limits(item["limits"], "user")

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from brokers.adapters.control.mqtt import Mqtt
     from brokers.adapters.control.standby import Standby
     from brokers.adapters.control.traffic_control import TrafficControl
+    from brokers.adapters.installation import Installation
     from brokers.adapters.interfaces.administration import Administration
     from brokers.adapters.interfaces.clients import Clients
     from brokers.adapters.interfaces.content import Content
@@ -87,6 +88,9 @@ class Cluster(ABC):
         A check that fails is reported in ``Health.unreadable`` and raises no error.
         """
         return None
+
+    def installation(self) -> Installation:
+        raise RequestRejected(_("this cluster type does not report its plugins"))
 
     def test_connection(self) -> ConnectionTest:
         """Test the connection settings. Raises ``ClusterError`` if the cluster is unreachable."""

@@ -5,9 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from brokers.adapters.interfaces.topology import Binding
 from brokers.adapters.types import QueueKey
+
+HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
+"""A history stream's name is this prefix followed by the queue's name."""
 
 
 @dataclass(frozen=True, slots=True)

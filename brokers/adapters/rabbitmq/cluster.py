@@ -22,6 +22,7 @@ from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE, REPLICA_API_
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.health import Health
+from brokers.adapters.installation import Installation
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
 from brokers.adapters.interfaces.cluster import Cluster
@@ -183,6 +184,11 @@ class RabbitMQCluster(Cluster):
 
     def health(self) -> Health:
         return HealthChecks(self._management).run()
+
+    @expect_rabbitmq_response()
+    def installation(self) -> Installation:
+        nodes = self._management.get("nodes", columns="name,enabled_plugins")
+        return Installation(frozenset(name for node in nodes for name in node.get("enabled_plugins") or ()))
 
     def test_connection(self) -> ConnectionTest:
         result = connection_test.check_connection(

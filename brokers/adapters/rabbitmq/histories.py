@@ -9,6 +9,7 @@ from typing import Any, Final
 from brokers.adapters.compat.rows import as_table
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces import shovels
+from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX as HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
@@ -17,8 +18,6 @@ from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.types import Queue, QueueKey
 from brokers.text.translatable import gettext as _
 
-HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
-"""A history stream's name is this prefix followed by the queue's name."""
 MAX_QUEUE_NAME_BYTES: Final = 255
 SEGMENTS_PER_STREAM: Final = 10
 """A stream removes only whole segment files, so its size limit is divided into this many."""

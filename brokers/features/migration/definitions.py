@@ -16,11 +16,10 @@ from brokers.adapters.definition_items import (
 )
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
+from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX
-from brokers.adapters.rabbitmq.tails import QUEUE_PREFIX as TAIL_QUEUE_PREFIX
 
-CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX, TAIL_QUEUE_PREFIX)
+CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX)
 """The name prefixes of the objects that the console creates for its own use."""
 
 
@@ -52,7 +51,7 @@ def _stays_behind(item: Item) -> bool:
     return str(item["name"] or item["user"]).startswith(CONSOLE_PREFIXES)
 
 
-def _absent_items(source: Cluster, target: Content, vhosts: Collection[str] | None) -> list[Item]:
+def absent_items(source: Cluster, target: Content, vhosts: Collection[str] | None) -> list[Item]:
     """Return the items to copy that the target's export lacks, which includes the transient ones."""
     items = select_items(source.content().definitions()[1], vhosts)
     # A link that cannot be created in the paused state would run on both clusters.
@@ -66,14 +65,14 @@ def sync_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | N
     Shovels and upstreams are created paused, and are left out if ``target`` is RabbitMQ. Raises ``ClusterError``.
     """
     content = target.content()
-    absent = _absent_items(source, content, vhosts)
+    absent = absent_items(source, content, vhosts)
     return content.import_definitions(definitions_of(absent)) if absent else []
 
 
 def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:
     """Return the definitions that ``sync_definitions`` would have to create. Raises ``ClusterError``."""
     content = target.content()
-    absent = _absent_items(source, content, vhosts)
+    absent = absent_items(source, content, vhosts)
     transient = {
         item for item in absent if item.section in ("queues", "exchanges") and not content.exports(item)
     }

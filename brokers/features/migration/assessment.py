@@ -1,0 +1,403 @@
+"""Predicts how a live RabbitMQ's applications would work on the embedded cluster.
+
+Only definitions and statistics are read. No message is fetched, and the embedded cluster need not be running.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, get_args
+
+from django.conf import settings
+
+from brokers.adapters.compat.definitions import MIRRORING_KEYS
+from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
+from brokers.adapters.definition_items import Item, compare, extract_policies
+from brokers.adapters.errors import ClusterUnavailable
+from brokers.adapters.installation import (
+    BUILD,
+    MAX_QUEUES,
+    SUPPORTED_PLUGINS,
+    configured_installation,
+    is_loopback,
+)
+from brokers.adapters.interfaces.clients import Connection
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.adapters.listing import all_rows
+from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.adapters.types import ClusterUpdate, Queue
+from brokers.environment import env
+from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
+from brokers.features.migration.definitions import select_items
+from brokers.features.migration.links import link_warnings
+from brokers.framework.operations.base import PreconditionFailed
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.text.formatting import number, rate, size
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop, join_texts
+
+Level = Literal["blocker", "difference", "ok"]
+
+PLANNED_RATES_PER_S: Final = {
+    "compiled": {"30-queues": 1400, "window": 20_000, "64-kib": 1100},
+    "interpreted": {"30-queues": 980, "window": 17_000, "64-kib": 1100},
+}
+"""The "plan for" rates of docs/performance.md, by build and by the benchmark's name."""
+MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
+"""The lowest default of ``MQ_MAX_MESSAGE_SIZE``."""
+DEFAULT_REPLICAS: Final = 3
+MQTT_SESSION_PREFIX: Final = "mqtt-subscription-"
+_HASHING_NOTE: Final = gettext_noop(
+    "These exchanges may choose another queue for a routing key. If the order per key matters, let their "
+    "queues drain before the publishers switch."
+)
+EXCHANGE_NOTES: Final = {
+    "x-consistent-hash": _HASHING_NOTE,
+    "x-modulus-hash": _HASHING_NOTE,
+    "x-delayed-message": gettext_noop(
+        "Messages that wait in these delayed exchanges cannot be read or counted. Keep one client connected to "
+        "RabbitMQ until the longest delay has passed, so that the migration still forwards them."
+    ),
+    "x-message-deduplication": gettext_noop(
+        "These exchanges start with an empty deduplication cache. Expect them to pass one repeat of a message."
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One result of the assessment. ``text`` ends with the remedy, and ``objects`` names everything affected."""
+
+    level: Level
+    topic: str
+    """A stable identifier for scripts."""
+    text: str
+    objects: Sequence[str] = ()
+
+    def describe(self) -> str:
+        affected = [_("Affected: %s.") % format_names(self.objects)] if self.objects else []
+        return join_texts(" ", (self.text, *affected))
+
+
+def _if_any(level: Level, topic: str, text: str, objects: Iterable[str]) -> Iterator[Finding]:
+    if names := sorted(set(objects)):
+        yield Finding(level, topic, text, names)
+
+
+def _names(queues: Iterable[Queue]) -> Iterator[str]:
+    return (queue_name(*queue.key) for queue in queues)
+
+
+def _host(connection: Connection) -> str:
+    return connection.peer.rpartition(":")[0].strip("[]")
+
+
+def _clients(connections: Iterable[Connection]) -> Iterator[str]:
+    return (f"{connection.user}@{_host(connection)}" for connection in connections)
+
+
+def list_clients(rabbitmq: Cluster) -> list[Connection]:
+    """Return the connections of applications. RabbitMQ's own links have no peer address."""
+    connections = all_rows(rabbitmq.clients().connections)
+    return [item for item in connections if item.peer and not item.user.startswith(MOVE_PREFIX)]
+
+
+class Assessment:
+    """Reads both clusters once, for ``vhosts`` or all virtual hosts. Raises ``ClusterError``."""
+
+    def __init__(self, rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str] | None = None) -> None:
+        self._rabbitmq, self._content = rabbitmq, embedded.content()
+        self.items = select_items(rabbitmq.content().definitions()[1], vhosts)
+        self.vhosts = sorted(item["name"] for item in self.items if item.section == "vhosts")
+        if unknown := sorted(set(vhosts or ()) - set(self.vhosts)):
+            raise PreconditionFailed(_("RabbitMQ has no virtual host named %s.") % format_names(unknown))
+        self._source = rabbitmq.snapshot()
+        self.version = min((node.version for node in self._source.nodes if node.version), default="")
+        self._plugins = rabbitmq.installation().plugins
+        self._queues = [queue for queue in self._source.queues if queue.vhost in self.vhosts]
+        self._connections = [item for item in list_clients(rabbitmq) if item.vhost in self.vhosts]
+        self.unavailable_reason = ""
+        """Why the embedded cluster could not be read. Its settings are then assessed instead."""
+        try:
+            self._target, self._present = embedded.snapshot(), self._content.definitions()[1]
+            self._installation = embedded.installation()
+        except ClusterUnavailable as error:
+            self.unavailable_reason = str(error)
+            self._target, self._present = ClusterUpdate(), {}
+            self._installation = configured_installation()
+        self._node_count = len(self._target.nodes) or env.MQ_NODES or DEFAULT_REPLICAS
+        self.absent, self._different = compare(self.items, self._present)
+        self._omissions = list(self._content.unsupported(self.absent))
+        self._rejected = {omission.item for omission in self._omissions if omission.is_whole}
+        self._policies = extract_policies(item for item in self.items if item not in self._rejected)
+        checks = (
+            self._protocols,
+            self._logins,
+            self._definitions,
+            self._conflicts,
+            self._behavior,
+            self._capacity,
+        )
+        findings = (finding for check in checks for finding in check())
+        self.findings = sorted(findings, key=lambda finding: get_args(Level).index(finding.level))
+
+    def at_level(self, level: Level) -> list[Finding]:
+        return [finding for finding in self.findings if finding.level == level]
+
+    @property
+    def counts(self) -> dict[str, int]:
+        return {
+            "nodes": len(self._source.nodes),
+            "vhosts": len(self.vhosts),
+            "queues": len(self._queues),
+            "connections": len(self._connections),
+            "messages": sum(queue.messages or 0 for queue in self._queues),
+        }
+
+    def _protocols(self) -> Iterator[Finding]:
+        for protocol in sorted({connection.protocol for connection in self._connections} - {""}):
+            clients = _clients(item for item in self._connections if item.protocol == protocol)
+            family = protocol.rpartition(" ")[0].lower().replace(" ", "_")
+            values = {"protocol": protocol, "plugin": f"rabbitmq_{family}"}
+            level: Level = "blocker"
+            if protocol.startswith("AMQP 0") or values["plugin"] in self._installation.plugins:
+                level, text = "ok", _("%(protocol)s clients need only the new address.")
+            elif values["plugin"] in SUPPORTED_PLUGINS:
+                text = _("%(protocol)s is not enabled here. Add %(plugin)s to enabled_plugins.")
+            else:
+                text = _("The protocol %(protocol)s is not supported. Change these clients to AMQP 0-9-1.")
+            yield from _if_any(level, "protocol", text % values, clients)
+        if not self._installation.has_tls:
+            text = _(
+                "These clients use TLS, which is not configured here. Copy ssl_options to rabbitmq.conf."
+            )
+            yield from _if_any(
+                "blocker", "tls", text, _clients(item for item in self._connections if item.tls)
+            )
+        if not self._installation.accepts_remote_clients:
+            text = _("The broker listens only on loopback. Set listeners.tcp.default in rabbitmq.conf.")
+            yield from _if_any("difference", "listener", text, _clients(self._remote_connections()))
+        text = _("These plugins do not exist here. Check that no application or script depends on them.")
+        yield from _if_any("difference", "plugins", text, self._plugins - SUPPORTED_PLUGINS)
+        text = _(
+            "These protocols are enabled only on RabbitMQ. If clients use them, add them to enabled_plugins."
+        )
+        disabled = self._plugins & SUPPORTED_PLUGINS - self._installation.plugins
+        yield from _if_any("difference", "disabled-plugins", text, disabled)
+
+    def _remote_connections(self) -> list[Connection]:
+        return [connection for connection in self._connections if not is_loopback(_host(connection))]
+
+    def _logins(self) -> Iterator[Finding]:
+        users = {item["name"]: item for item in self.items if item.section == "users"}
+        if not (env.MQ_OAUTH_ISSUER or any("http" in str(backend) for backend in env.MQ_AUTH_BACKENDS)):
+            text = _(
+                "These clients log in through an external backend. Configure OAuth 2 or the HTTP backend here, or "
+                "create their users. LDAP is not supported."
+            )
+            external = (item for item in self._connections if item.user not in users)
+            yield from _if_any("blocker", "auth-backend", text, _clients(external))
+        text = _("These users can log in only from loopback here. Create other users, or set loopback_users.")
+        restricted = (item for item in self._remote_connections() if item.user in env.MQ_LOOPBACK_USERS)
+        yield from _if_any("blocker", "loopback-users", text, _clients(restricted))
+        text = _(
+            "These users already exist here. They keep their own password, which may differ, and get RabbitMQ's "
+            "permissions in new virtual hosts. Set the password with mqconsole ctl change_password."
+        )
+        kept = (item["name"] for item, fields in self._different.items() if "password_hash" in fields)
+        yield from _if_any("difference", "existing-users", text, kept)
+        new_users = [item for item in self.absent if item.section == "users"]
+        if "guest" not in env.MQ_LOOPBACK_USERS:
+            text = _("This user could log in from any host here. Change its password, or set loopback_users.")
+            yield from _if_any("difference", "guest", text, {"guest"} & {item["name"] for item in new_users})
+        if env.MQ_BROKER_SIGN_IN:
+            text = _(
+                "These users have tags, so they can sign in to the console. To prevent that, remove the tags."
+            )
+            yield from _if_any(
+                "difference", "sign-in", text, (item["name"] for item in new_users if item["tags"])
+            )
+
+    def _definitions(self) -> Iterator[Finding]:
+        omissions = self._omissions
+        text = _("These definitions are not supported. Change or delete them on RabbitMQ.")
+        yield from _if_any("blocker", "definitions", text, (str(item) for item in omissions if item.is_whole))
+        text = _("These definitions lose a setting. Check that you do not depend on it.")
+        yield from _if_any(
+            "difference", "settings", text, (str(item) for item in omissions if not item.is_whole)
+        )
+        counts = Counter(item.section for item in self.items if self._rejected.isdisjoint((item, *item.ends)))
+        text = _("These definitions are supported, and new users keep their passwords: %s.")
+        yield Finding(
+            "ok", "definitions", text % ", ".join(f"{name} {count:,}" for name, count in counts.items())
+        )
+        for note in dict.fromkeys(EXCHANGE_NOTES.values()):
+            exchanges = (item for item in self.items if EXCHANGE_NOTES.get(item["type"]) == note)
+            names = (queue_name(item["vhost"], item["name"]) for item in exchanges)
+            yield from _if_any("difference", "exchange-type", _(note), names)
+        yield from (
+            Finding("difference", "links", text) for text in link_warnings(self._rabbitmq, self.vhosts)
+        )
+
+    def _conflicts(self) -> Iterator[Finding]:
+        text = _(
+            "These definitions exist here with other settings, and are kept. To copy them, delete them here."
+        )
+        yield from _if_any("difference", "conflicts", text, describe_conflicts(self._different))
+        keys = {queue.key for queue in self._queues}
+        own_queues = (queue for queue in self._target.application_queues if queue.key not in keys)
+        text = _(
+            "RabbitMQ's policies would also apply to these queues of the embedded cluster, and could drop their "
+            "messages. Narrow the patterns, or move the queues to another virtual host."
+        )
+        policies = extract_policies(item for item in self.absent if item not in self._rejected)
+        matcher = PolicyMatcher()
+        matched = (
+            queue for queue in own_queues if matcher.definition(queue, policies).keys() - MIRRORING_KEYS
+        )
+        yield from _if_any("blocker", "policies", text, _names(matched))
+
+    def _behavior(self) -> Iterator[Finding]:
+        copied = {(item["vhost"], item["name"]) for item in self.items if item.section == "queues"}
+        sessions = [queue for queue in self._queues if queue.name.startswith(MQTT_SESSION_PREFIX)]
+        queues = [
+            item
+            for item in self._queues
+            if item.key in copied and not item.name.startswith(MQTT_SESSION_PREFIX)
+        ]
+        if parse_release(self.version) < DEFAULT_DELIVERY_LIMIT_SINCE:
+            text = _(
+                "As in RabbitMQ 4, these quorum queues drop or dead-letter a message after 20 requeues. To prevent "
+                "that, set delivery-limit to -1 in their policy here."
+            )
+            unlimited = (
+                queue for queue in queues if queue.type == "quorum" and not self._has_delivery_limit(queue)
+            )
+            yield from _if_any("difference", "delivery-limit", text, _names(unlimited))
+        text = _("These queues are not durable, so their messages stay in memory. Make large ones durable.")
+        yield from _if_any(
+            "difference", "transient", text, _names(item for item in queues if not item.durable)
+        )
+        text = _(
+            "Exclusive and auto-delete queues are not copied: clients declare them again. Let them consume these "
+            "backlogs before they switch."
+        )
+        temporary = (item for item in self._queues if item.ready and (item.exclusive or item.auto_delete))
+        yield from _if_any("difference", "temporary", text, _names(temporary))
+        text = _(
+            "Messages get new offsets and arrival times in these streams. Reset stored consumer offsets."
+        )
+        yield from _if_any(
+            "difference", "streams", text, _names(item for item in queues if item.type == "stream")
+        )
+        if sessions or "rabbitmq_mqtt" in self._plugins:
+            text = _(
+                "MQTT sessions keep their subscriptions, but not their queued messages. Let the clients receive "
+                "those before they switch, and publish retained messages again."
+            )
+            yield Finding("difference", "mqtt", text, sorted(_names(sessions)))
+        if self._node_count == 1:
+            text = _(
+                "The embedded cluster has one node, so these queues lose their replicas. Add nodes first."
+            )
+            replicated = (queue for queue in queues if len(queue.replicas) > 1)
+            yield from _if_any("difference", "replicas", text, _names(replicated))
+        else:
+            text = _(
+                "These durable queues are on one node today, and become replicated without a client change."
+            )
+            single = (queue for queue in queues if queue.durable and len(queue.replicas) <= 1)
+            yield from _if_any("ok", "replicas", text, _names(single))
+
+    def _has_delivery_limit(self, queue: Queue) -> bool:
+        definition = PolicyMatcher().definition(queue, self._policies)
+        return "x-delivery-limit" in queue.arguments or "delivery-limit" in definition
+
+    def _capacity(self) -> Iterator[Finding]:
+        text = _("RabbitMQ has no statistics for these queues, so their load is unknown. Check again later.")
+        yield from _if_any(
+            "difference", "statistics", text, _names(q for q in self._queues if q.lacks_statistics)
+        )
+        yield from self._message_sizes()
+        yield self._rates()
+        backlog, free = sum(queue.bytes or 0 for queue in self._queues), self._free_bytes_per_replica()
+        max_connections = self._node_count * self._installation.max_connections_per_node
+        limits = (
+            ("disk", _("Backlog and free disk space per replica"), backlog, free, size),
+            ("queues", _("Queues"), len(self._queues), MAX_QUEUES, number),
+            ("connections", _("Connections"), len(self._connections), max_connections, number),
+        )
+        for topic, label, used, limit, format_value in limits:
+            values = {"label": label, "used": format_value(used), "limit": format_value(limit)}
+            if used <= limit:
+                yield Finding("ok", topic, _("%(label)s: %(used)s of %(limit)s.") % values)
+            else:
+                text = _(
+                    "%(label)s: %(used)s exceeds %(limit)s. Add capacity, or select fewer virtual hosts."
+                )
+                yield Finding("blocker", topic, text % values)
+
+    def _message_sizes(self) -> Iterator[Finding]:
+        """Compare average sizes, because the size of a single message is known only after fetching it."""
+        limit = env.MQ_MAX_MESSAGE_SIZE or MIN_MESSAGE_LIMIT_BYTES
+        averages = {
+            queue_name(*queue.key): queue.bytes // queue.messages
+            for queue in self._queues
+            if queue.bytes and queue.messages
+        }
+        values = {"size": size(max(averages.values(), default=None)), "limit": size(limit)}
+        if too_large := sorted(name for name, average in averages.items() if average > limit):
+            text = _("These queues hold messages above %(limit)s. Set max_message_size, up to 128 MiB.")
+            yield Finding("blocker", "message-size", text % values, too_large)
+        elif averages:
+            text = _(
+                "The largest average message size of a queue is %(size)s. If single messages exceed %(limit)s, "
+                "set max_message_size."
+            )
+            yield Finding("ok", "message-size", text % values)
+
+    def _rates(self) -> Finding:
+        planned = PLANNED_RATES_PER_S[BUILD]
+        messages = sum(max(queue.publish_rate or 0, queue.deliver_rate or 0) for queue in self._queues)
+        received = sum(connection.receive_rate or 0 for connection in self._connections)
+        max_received = planned["64-kib"] * (64 << 10)
+        values = {
+            "rate": rate(messages),
+            "bytes": size(received),
+            "low": number(planned["30-queues"]),
+            "high": number(planned["window"]),
+            "max_bytes": size(max_received),
+        }
+        text = _(
+            "Current load: %(rate)s messages/s, %(bytes)s/s. On 2 cores, plan for %(low)s to %(high)s messages/s, "
+            "depending on the workload, and for %(max_bytes)s/s."
+        )
+        if messages <= planned["30-queues"] and received <= max_received:
+            return Finding("ok", "rate", text % values)
+        level: Level = "blocker" if messages > planned["window"] or received > max_received else "difference"
+        remedy = _("Measure your workload on your hardware first; see docs/performance.md.")
+        return Finding(level, "rate", join_texts(" ", (text % values, remedy)))
+
+    def _free_bytes_per_replica(self) -> int:
+        nodes = [node for node in self._target.nodes if node.disk_free is not None]
+        disks = Counter((node.host, node.disk) for node in nodes)
+        return min(
+            (
+                max(0, (node.disk_free or 0) - (node.disk_limit or 0))
+                // min(DEFAULT_REPLICAS, disks[node.host, node.disk])
+                for node in nodes
+            ),
+            default=shutil.disk_usage(settings.MQ_HOME).free // min(DEFAULT_REPLICAS, self._node_count),
+        )
+
+
+def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]:
+    """Yield the label and the differing fields of each definition that has other settings on the two sides."""
+    for item, all_fields in different.items():
+        if fields := [name for name in all_fields if name not in (*INCONCLUSIVE_FIELDS, "paused")]:
+            yield f"{item.label} ({', '.join(fields)})"

@@ -1,0 +1,110 @@
+"""The last step of a migration: the check that RabbitMQ is no longer needed, and the report."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping
+from typing import Any
+
+from brokers import models
+from brokers.adapters.definition_items import compare, format_items
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.features.migration.assessment import MQTT_SESSION_PREFIX, describe_conflicts, list_clients
+from brokers.features.migration.definitions import missing_definitions, select_items
+from brokers.features.migration.links import describe_link_problems
+from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
+from brokers.features.migration.state import FINISH, MigrationState, embedded_row
+from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.parameters import Parameters
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, join_texts
+
+
+class Comparison:
+    """The current definitions, clients and exact message counts of both clusters. Raises ``ClusterError``."""
+
+    def __init__(self, rabbitmq: Cluster, embedded: Cluster) -> None:
+        self._rabbitmq, self._embedded = rabbitmq, embedded
+        self._items = select_items(rabbitmq.content().definitions()[1])
+        self.vhosts = sorted(item["name"] for item in self._items if item.section == "vhosts")
+        self._copied = {
+            (item["vhost"], item["name"])
+            for item in self._items
+            if item.section == "queues" and not item["name"].startswith(MQTT_SESSION_PREFIX)
+        }
+        self._queues = rabbitmq.recount_all(rabbitmq.snapshot().queues)
+
+    def obstacles(self) -> Iterator[str]:
+        """Yield a sentence for each reason why RabbitMQ is still needed."""
+        if clients := list_clients(self._rabbitmq):
+            names = sorted({f"{client.user}@{client.peer}" for client in clients})
+            yield _("These clients are still connected to RabbitMQ: %s. Switch them first.") % format_names(
+                names
+            )
+        # A stream keeps its messages, because they are copied. An unknown count is not a count of zero.
+        queues = (queue for queue in self._queues if queue.key in self._copied and queue.type != "stream")
+        if names := [queue_name(*queue.key) for queue in queues if queue.messages != 0]:
+            text = _("These queues on RabbitMQ are not empty: %s. Migrate their virtual hosts again.")
+            yield text % format_names(names)
+        yield from describe_link_problems(self._rabbitmq, self._embedded, self.vhosts, to_rabbitmq=False)
+
+    def lines(self) -> Iterator[str]:
+        """Yield the counts of each virtual host."""
+        targets = self._embedded.snapshot().application_queues
+        for vhost in self.vhosts:
+            old, new = ([queue for queue in side if queue.vhost == vhost] for side in (self._queues, targets))
+            yield _(
+                "Virtual host %(vhost)s: %(old_queues)s with %(old_messages)s on RabbitMQ, %(new_queues)s with "
+                "%(new_messages)s here."
+            ) % {
+                "vhost": vhost,
+                "old_queues": plurals.queues(len(old)),
+                "old_messages": plurals.messages(sum(queue.messages or 0 for queue in old)),
+                "new_queues": plurals.queues(len(new)),
+                "new_messages": plurals.messages(sum(queue.messages or 0 for queue in new)),
+            }
+        yield _("Compared %s. Nothing was deleted on RabbitMQ.") % plurals.definitions(len(self._items))
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the differences that can be intended, because applications already use the embedded cluster."""
+        if missing := missing_definitions(self._rabbitmq, self._embedded):
+            yield _("These definitions exist only on RabbitMQ: %s.") % format_items(missing)
+        different = compare(self._items, self._embedded.content().definitions()[1])[1]
+        if conflicts := list(describe_conflicts(different)):
+            yield _("These definitions have other settings here: %s.") % format_names(conflicts)
+        others = (queue for queue in self._queues if queue.messages and queue.key not in self._copied)
+        if names := [queue_name(*queue.key) for queue in others]:
+            yield _(
+                "The messages of these temporary or internal queues stay on RabbitMQ: %s."
+            ) % format_names(names)
+
+
+class FinishMigration(MigrationOperation[Parameters]):
+    """Verify that RabbitMQ is no longer needed, and end the migration. It cannot be rolled back afterward."""
+
+    name = FINISH
+    title = gettext_lazy("Finish migration")
+    parameter_model = Parameters
+
+    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+        comparison, state = Comparison(cluster, get_destination(row)), MigrationState(row)
+        if pending := [vhost for vhost in comparison.vhosts if not state.is_migrated(vhost)]:
+            refuse_if(
+                _("These virtual hosts are not migrated: %s. Migrate them first.") % format_names(pending)
+            )
+        refuse_if(join_texts(" ", comparison.obstacles()))
+        lines = (*comparison.lines(), _("After this step, the migration cannot be rolled back."))
+        return Plan(lines, tuple(comparison.warnings()), params=params)
+
+    def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
+        comparison = Comparison(cluster, embedded_row().adapter())
+        yield Step({}, note=_("Comparing the clusters"))
+        return {"report": [*comparison.lines(), *comparison.warnings()]}
+
+    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
+        return Comparison(cluster, embedded_row().adapter()).obstacles()
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        return _("The migration is finished. You can shut RabbitMQ down.")
