@@ -13,6 +13,7 @@ _cluster_pages = [
     path("", include("brokers.features.demo.urls")),
     path("", include("brokers.features.drills.urls")),
     path("", include("brokers.features.messages.urls")),
+    path("", include("brokers.features.migration.urls")),
     path("", include("brokers.features.moves.urls")),
     path("", include("brokers.features.mqtt.urls")),
     path("", include("brokers.features.nodes.urls")),

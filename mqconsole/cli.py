@@ -59,6 +59,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("run", "Run the broker and the console in the foreground", uses_django=False),
         Subcommand("demo", "Run a demo shop with real traffic, or remove it", needs_database=False),
         Subcommand("cluster", "Start, stop, inspect or extend the broker alone", uses_django=False),
+        Subcommand("adopt", "Assess a live RabbitMQ cluster, and migrate it", needs_database=False),
     ),
     "Messages and operations": (
         Subcommand("redrive", "List, redrive or discard dead letters"),
@@ -247,12 +248,15 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
             gc.enable()
         # "demo" creates the database when it starts the console, but its actions need an existing one.
         is_demo_action = subcommand.name == "demo" and not {"start", "stop"}.isdisjoint(arguments)
-        if (subcommand.needs_database or is_demo_action) and HELP_OPTIONS.isdisjoint(arguments):
+        is_migration = subcommand.name == "adopt" and "--check" not in arguments
+        if (subcommand.needs_database or is_demo_action or is_migration) and HELP_OPTIONS.isdisjoint(
+            arguments
+        ):
             # These two continue "standby rejoin", also on a site that has only ever run the broker.
             is_failback_step = subcommand.name == "restore" or (
                 subcommand.name == "backup" and arguments[:1] == ["search"]
             )
-            _require_database_file(can_create=is_failback_step)
+            _require_database_file(can_create=is_failback_step or is_migration)
         command.run_from_argv([PROGRAM, subcommand.name, *arguments])
     except (ConfigError, ImproperlyConfigured) as error:
         _fail(f"invalid configuration: {error}")

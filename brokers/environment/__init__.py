@@ -353,6 +353,8 @@ class Console(Section):
     """Networks whose `X-Forwarded-For` header is trusted"""
     MQ_OUTGOING_ALLOWED = Variable(items(types.NETWORK), ())
     """Private networks that the console may connect to, for webhooks and RabbitMQ clusters"""
+    MQ_ADOPT_PASSWORD = Variable(EXACT_TEXT, "", "a prompt", is_secret=True)
+    """Password of RabbitMQ's user for [`mqconsole adopt`](replace-rabbitmq.md)"""
     MQ_STATIC_ROOT = Variable(PATH, None)
     """Target directory of `mqconsole collectstatic`"""
     MQ_CELERY_BROKER = Variable(TEXT, None, "the embedded cluster", is_secret=True)

@@ -188,12 +188,12 @@ def print_result(command: BaseCommand, operation: Operation, as_json: bool, **ex
         command.stdout.write(
             json.dumps({**outcome, **operation.result, **operation.secret_result, **extra_json})
         )
-    _raise_unless_done(operation)
+    raise_unless_done(operation)
     if not as_json:
         command.stdout.write("\n".join((operation.step, *operation.secret_result.values())))
 
 
-def _raise_unless_done(operation: Operation) -> None:
+def raise_unless_done(operation: Operation) -> None:
     if operation.state == Operation.State.DONE:
         return
     is_partial = operation.state == Operation.State.PARTIAL
@@ -206,7 +206,7 @@ def plan_and_run(kind: OperationType[P], cluster: Cluster, params: P) -> Operati
     """Plan and run an operation. Raises ``ClusterError`` if it is rejected, ``CommandError`` if it fails."""
     operation = runner.plan_and_confirm(kind, cluster, params)
     run_operation(operation)
-    _raise_unless_done(operation)
+    raise_unless_done(operation)
     return operation
 
 

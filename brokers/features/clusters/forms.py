@@ -19,6 +19,14 @@ from brokers.models import Cluster
 MAX_URLS_LENGTH: Final = 4000
 
 
+def unique_slug(name: str) -> str:
+    """Return a slug for ``name`` that no cluster has."""
+    base_slug = slugify(name)[:40] or "cluster"
+    taken = set(Cluster.objects.filter(slug__startswith=base_slug).values_list("slug", flat=True))
+    numbered_slugs = (f"{base_slug}-{number}" for number in range(2, len(taken) + 3))
+    return next(slug for slug in (base_slug, *numbered_slugs) if slug not in taken)
+
+
 class AddressesField(forms.CharField):
     """URLs, one per line. A password that was entered in a URL by mistake is masked when redisplayed."""
 
@@ -119,12 +127,7 @@ class ClusterForm(forms.ModelForm):
     def clean_slug(self) -> str:
         """Default to the current slug, or derive a unique one from the name."""
         requested_slug = str(self.cleaned_data["slug"]) or self.instance.slug
-        if requested_slug:
-            return requested_slug
-        base_slug = slugify(str(self.cleaned_data.get("name", "")))[:40] or "cluster"
-        taken = set(Cluster.objects.filter(slug__startswith=base_slug).values_list("slug", flat=True))
-        numbered_slugs = (f"{base_slug}-{number}" for number in range(2, len(taken) + 3))
-        return next(slug for slug in (base_slug, *numbered_slugs) if slug not in taken)
+        return requested_slug or unique_slug(str(self.cleaned_data.get("name", "")))
 
     def clean(self) -> dict[str, Any]:
         cleaned_data = super().clean() or {}

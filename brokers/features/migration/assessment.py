@@ -26,14 +26,13 @@ from brokers.adapters.installation import (
 )
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.listing import all_rows
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import ClusterUpdate, Queue
 from brokers.environment import env
 from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
 from brokers.features.migration.definitions import select_items
 from brokers.features.migration.links import link_warnings
+from brokers.features.migration.usage import MQTT_SESSION_PREFIX, list_clients
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.text.formatting import number, rate, size
@@ -51,7 +50,6 @@ PLANNED_RATES_PER_S: Final = {
 MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
 """The lowest default of ``MQ_MAX_MESSAGE_SIZE``."""
 DEFAULT_REPLICAS: Final = 3
-MQTT_SESSION_PREFIX: Final = "mqtt-subscription-"
 _HASHING_NOTE: Final = gettext_noop(
     "These exchanges may choose another queue for a routing key. If the order per key matters, let their "
     "queues drain before the publishers switch."
@@ -99,12 +97,6 @@ def _host(connection: Connection) -> str:
 
 def _clients(connections: Iterable[Connection]) -> Iterator[str]:
     return (f"{connection.user}@{_host(connection)}" for connection in connections)
-
-
-def list_clients(rabbitmq: Cluster) -> list[Connection]:
-    """Return the connections of applications. RabbitMQ's own links have no peer address."""
-    connections = all_rows(rabbitmq.clients().connections)
-    return [item for item in connections if item.peer and not item.user.startswith(MOVE_PREFIX)]
 
 
 class Assessment:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from brokers import models
 from brokers.framework.operations.base import PreconditionFailed
@@ -14,6 +14,9 @@ MIGRATE: Final = "migrate-vhost"
 ROLL_BACK: Final = "roll-back-migration"
 FINISH: Final = "finish-migration"
 _COMPLETED_STATES: Final = (Operation.State.DONE, Operation.State.PARTIAL)
+VHostState = Literal[
+    "not-prepared", "prepared", "migrating", "migrated", "rolling-back", "rolled-back", "incomplete"
+]
 
 
 def embedded_row() -> models.Cluster:
@@ -27,15 +30,13 @@ class MigrationState:
     """The progress of the migration from the RabbitMQ cluster ``row``."""
 
     def __init__(self, row: models.Cluster) -> None:
-        operations = list(
-            row.operations.filter(kind__in=(PREPARE, MIGRATE, ROLL_BACK, FINISH)).order_by("pk")
-        )
-        self.open_operations = [item for item in operations if item.state in Operation.OPEN_STATES]
+        kinds = (PREPARE, MIGRATE, ROLL_BACK, FINISH)
+        self._operations = list(row.operations.filter(kind__in=kinds).order_by("pk")) if row.pk else []
         self.prepared: set[str] = set()
         self.latest: dict[str, Operation] = {}
         """The last migration or rollback of each virtual host."""
         self.finished: Operation | None = None
-        for operation in operations:
+        for operation in self._operations:
             vhosts = operation.params.get("vhosts") or ()
             if operation.kind in (MIGRATE, ROLL_BACK):
                 self.latest |= dict.fromkeys(vhosts, operation)
@@ -44,6 +45,21 @@ class MigrationState:
             elif operation.kind == FINISH and operation.state == Operation.State.DONE:
                 self.finished = operation
 
+    def find_open(self, kind: str, vhost: str | None = None) -> Operation | None:
+        """Return an operation of type ``kind`` that has not ended, and that includes ``vhost`` if one is given."""
+        candidates = (
+            item for item in self._operations if item.kind == kind and item.state in Operation.OPEN_STATES
+        )
+        return next((item for item in candidates if not vhost or vhost in item.params["vhosts"]), None)
+
+    def describe(self, vhost: str) -> VHostState:
+        if (operation := self.latest.get(vhost)) is None:
+            return "prepared" if vhost in self.prepared else "not-prepared"
+        if operation.state in Operation.OPEN_STATES:
+            return "migrating" if operation.kind == MIGRATE else "rolling-back"
+        if operation.state != Operation.State.DONE:
+            return "incomplete"
+        return "migrated" if operation.kind == MIGRATE else "rolled-back"
+
     def is_migrated(self, vhost: str) -> bool:
-        operation = self.latest.get(vhost)
-        return operation is not None and operation.kind == MIGRATE and operation.state in _COMPLETED_STATES
+        return self.describe(vhost) == "migrated"

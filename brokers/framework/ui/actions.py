@@ -73,6 +73,7 @@ ACTIONS: Final = (
     Action("broker-user-add", _("Add a broker user"), "create new"),
     Action("settings-console-user-add", _("Add a console user"), "create new invite"),
     Action("settings-cluster-add", _("Add cluster"), "connect new rabbitmq"),
+    Action("migration", _("Migrate from RabbitMQ"), "adopt replace move"),
     Action("channel-add", _("Add webhook"), "alerts notifications notify webhook", ("webhook",)),
     Action("channel-add", _("Add email"), "alerts notifications notify email", ("email",)),
     Action("channel-add", _("Add chat or pager"), "alerts notifications slack teams pagerduty", ("apprise",)),

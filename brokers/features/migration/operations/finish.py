@@ -8,11 +8,12 @@ from typing import Any
 from brokers import models
 from brokers.adapters.definition_items import compare, format_items
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.features.migration.assessment import MQTT_SESSION_PREFIX, describe_conflicts, list_clients
+from brokers.features.migration.assessment import describe_conflicts
 from brokers.features.migration.definitions import missing_definitions, select_items
 from brokers.features.migration.links import describe_link_problems
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
+from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Parameters
@@ -29,11 +30,6 @@ class Comparison:
         self._rabbitmq, self._embedded = rabbitmq, embedded
         self._items = select_items(rabbitmq.content().definitions()[1])
         self.vhosts = sorted(item["name"] for item in self._items if item.section == "vhosts")
-        self._copied = {
-            (item["vhost"], item["name"])
-            for item in self._items
-            if item.section == "queues" and not item["name"].startswith(MQTT_SESSION_PREFIX)
-        }
         self._queues = rabbitmq.recount_all(rabbitmq.snapshot().queues)
 
     def obstacles(self) -> Iterator[str]:
@@ -43,8 +39,8 @@ class Comparison:
             yield _("These clients are still connected to RabbitMQ: %s. Switch them first.") % format_names(
                 names
             )
-        # A stream keeps its messages, because they are copied. An unknown count is not a count of zero.
-        queues = (queue for queue in self._queues if queue.key in self._copied and queue.type != "stream")
+        # An unknown count is not a count of zero.
+        queues = filter(is_drained_by_migration, self._queues)
         if names := [queue_name(*queue.key) for queue in queues if queue.messages != 0]:
             text = _("These queues on RabbitMQ are not empty: %s. Migrate their virtual hosts again.")
             yield text % format_names(names)
@@ -74,8 +70,10 @@ class Comparison:
         different = compare(self._items, self._embedded.content().definitions()[1])[1]
         if conflicts := list(describe_conflicts(different)):
             yield _("These definitions have other settings here: %s.") % format_names(conflicts)
-        others = (queue for queue in self._queues if queue.messages and queue.key not in self._copied)
-        if names := [queue_name(*queue.key) for queue in others]:
+        others = (
+            queue for queue in self._queues if queue.type != "stream" and not is_drained_by_migration(queue)
+        )
+        if names := [queue_name(*queue.key) for queue in others if queue.messages]:
             yield _(
                 "The messages of these temporary or internal queues stay on RabbitMQ: %s."
             ) % format_names(names)

@@ -1,0 +1,12 @@
+"""URLs for the migration from RabbitMQ, relative to ``clusters/<slug>/``."""
+
+from django.urls import path
+
+from brokers.features.migration import views
+from brokers.framework.ui.base import view_for_page
+
+urlpatterns = [
+    path("migration/", view_for_page(views.MigrationPage), name="migration"),
+    path("migration/prepare/", views.PrepareView.as_view(), name="migration-prepare"),
+    path("migration/finish/", views.FinishView.as_view(), name="migration-finish"),
+]
