@@ -49,6 +49,52 @@ def test_unroutable_messages_are_dropped_on_request(shovel: Shovel) -> None:
     until(lambda: shovel.wait_for("running").forwarded == 5, "all messages are dropped")
 
 
+def test_kept_route_is_stored_but_not_followed(shovel: Shovel) -> None:
+    source, destination, exchange = shovel.source, shovel.destination, shovel.name
+    shovel.fill(1)
+    with source.channel() as channel:
+        channel.exchange_declare(exchange, "fanout")
+        channel.queue_bind(source.name, exchange)
+        source.publish([1], exchange, user_id="guest", priority=3, expiration="9000000")
+        source.publish([2], headers={"CC": [destination.name + "x", source.name]})
+        source.publish([3], exchange, headers={"x-moved-from-exchange": "forged"})
+        channel.exchange_delete(exchange)
+    with destination.channel() as channel:
+        channel.queue_delete(destination.name)
+    shovel.define(dest_keep_route=True, dest_predeclared=True)
+    shovel.wait_for("blocked", "declare the queue")
+    destination.declare(FULL_AT_TWO)
+    methods, properties, bodies = zip(*destination.receive(4), strict=True)
+    assert bodies == (b"0", b"1", b"2", b"3")
+    assert [(item.exchange, item.routing_key) for item in methods] == [
+        ("", source.name),
+        (exchange, source.name),
+    ] * 2
+    assert (properties[1].user_id, properties[1].priority, properties[1].expiration) == (
+        "guest",
+        3,
+        "9000000",
+    )
+    assert [list(item.headers or ()) for item in properties] == [[], [], ["CC"], []]
+    until(lambda: shovel.wait_for("running").forwarded == 4 and not source.count(), "no copy has returned")
+
+
+def test_copy_of_a_stream_outlives_its_shovel_but_not_its_destination(shovel: Shovel) -> None:
+    source, destination = shovel.source, shovel.destination
+    source.declare({"x-queue-type": "stream"})
+    for numbers in (range(3), range(3, 5)):
+        source.publish(numbers)
+        shovel.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})
+        assert destination.take(len(numbers)) == list(numbers)
+        until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "it is saved")
+        shovel.delete()
+    with destination.channel() as channel:
+        channel.queue_delete(destination.name)
+    shovel.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})
+    until(lambda: shovel.wait_for("running").is_caught_up, "the shovel has caught up")
+    assert destination.take() == list(range(5))
+
+
 def test_no_publish_overtakes_a_rejected_one(shovel: Shovel) -> None:
     """The small messages fit behind the large one, which is rejected when the publish window is wide."""
     source, destination = shovel.source, shovel.destination

@@ -16,6 +16,7 @@ import pika
 import pytest
 from django.utils import timezone
 
+from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.shovels import PREFETCH
@@ -110,7 +111,9 @@ def endpoints(
 @pytest.fixture(params=["plugin", "no-plugin"])
 def _either_shovel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the test with RabbitMQ's shovel, and with the embedded cluster's."""
-    if request.param == "no-plugin":
+    if request.param == "plugin":
+        monkeypatch.setattr(EmbeddedShovels, "keeps_routes", False)
+    else:
         for method in ("check", "put"):
             monkeypatch.setattr(RabbitMQShovels, method, Mock(side_effect=RequestRejected("no plugin")))
 
@@ -198,6 +201,49 @@ def test_deleting_the_destination_leaves_unmoved_messages_in_the_source(
     assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
     # RabbitMQ's delete-ok count is taken shortly before the queue is actually deleted.
     assert len({number for number, _ in embedded.take()}) >= 10 * COUNT - moved - 2 * PREFETCH
+
+
+def test_messages_regain_their_exchange_after_a_move_back(endpoints: tuple[Endpoint, Endpoint]) -> None:
+    embedded, rabbit = endpoints
+    embedded.publish(range(1))
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", embedded.port)) as connection:
+        connection.channel().basic_publish("", "orders", b"x")
+
+    def read_routes(endpoint: Endpoint) -> list[tuple[str, str, set[str]]]:
+        with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", endpoint.port)) as connection:
+            return [
+                (method.exchange, method.routing_key, set(properties.headers or ()) - {"x-delivery-count"})
+                for method, properties, _ in islice(connection.channel().consume("orders"), 2)
+            ]
+
+    operation = run_until_finished(start_move(embedded, rabbit))
+    assert read_routes(rabbit) == [
+        (MOVE_PREFIX + operation.params["move"], "order.0", {"x-moved-from-exchange"}),
+        ("", "orders", set()),
+    ]
+    assert run_until_finished(start_move(rabbit, embedded)).state == "done"
+    assert read_routes(embedded) == [("shop", "order.0", set()), ("", "orders", set())]
+
+
+def test_a_second_move_continues_the_copy_of_a_stream(endpoints: tuple[Endpoint, Endpoint]) -> None:
+    embedded, rabbit = endpoints
+    embedded.row.adapter().topology().delete_queue(("/", "orders"))
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", rabbit.port)) as connection:
+        channel = connection.channel()
+        channel.exchange_declare("shop", "topic", durable=True)
+        channel.queue_declare("orders", durable=True, arguments={"x-queue-type": "stream"})
+        channel.queue_bind("orders", "shop", "order.#")
+    for numbers in (range(COUNT), range(COUNT, COUNT + 5)):
+        rabbit.publish(numbers)
+        operation = run_until_finished(start_move(rabbit, embedded))
+        assert operation.state == "done", operation.error
+        assert [embedded.leftovers(), rabbit.leftovers()] == [[], []]
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", embedded.port)) as connection:
+        channel = connection.channel()
+        channel.basic_qos(prefetch_count=2 * COUNT)
+        deliveries = islice(channel.consume("orders", arguments={"x-stream-offset": "first"}), COUNT + 5)
+        routes = [(method.exchange, method.routing_key) for method, _, _ in deliveries]
+    assert routes == [("shop", f"order.{number}") for number in range(COUNT + 5)]
 
 
 def test_virtual_host_moves_with_all_its_contents_and_back(endpoints: tuple[Endpoint, Endpoint]) -> None:

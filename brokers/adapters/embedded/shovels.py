@@ -31,6 +31,7 @@ from brokers.text.translatable import gettext as _
 class EmbeddedShovels(ControlCalls, Shovels):
     requeues_rejected = False
     keeps_state = True
+    keeps_routes = True
 
     def check(self) -> None:
         """Do nothing: shovels are built in."""
@@ -74,6 +75,9 @@ class EmbeddedShovels(ControlCalls, Shovels):
         return frozenset(
             row.name for row in rows if row.kind == "shovel" and row.state in ("running", "blocked")
         )
+
+    def caught_up(self, vhost: str) -> frozenset[str]:
+        return frozenset(row.name for row in self._call(api.ListLinks(vhost)) if row.is_caught_up)
 
     def health(self) -> Health:
         links: tuple[Link, ...] = ()

@@ -10,12 +10,14 @@ from urllib.parse import quote
 
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.content import Definitions
+from brokers.embedded.engine.core.links import shovel_messages
+from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
 from brokers.embedded.engine.core.links.uri import AmqpUri, redact_uris
 from brokers.text.translatable import gettext as _
 
 PREFETCH: Final = 500
 """The prefetch count of a shovel. Up to this many messages can be duplicated if it is interrupted."""
-MOVE_PREFIX: Final = "mqconsole-move-"
+MOVE_PREFIX: Final = shovel_messages.MOVE_PREFIX
 """The name prefix of all objects that the console creates for a shovel and deletes with it."""
 URI_KEYS: Final = ("src-uri", "dest-uri", "uri")
 """The keys of a definition that can contain credentials."""
@@ -39,6 +41,7 @@ class ShovelRoute:
 
     queue: str
     exchange: str
+    """Empty if ``target_queue`` is in this cluster."""
     source: Sequence[str] = field(default=(), repr=False)
     target: Sequence[str] = field(default=(), repr=False)
     reconnect_delay_s: int = 1
@@ -46,6 +49,10 @@ class ShovelRoute:
     """The shovel deletes itself after transferring this number of messages. A reconnect restarts the count."""
     is_local: bool = False
     """Use the ``local`` protocol, which does not convert messages. Both ends must be in this cluster."""
+    target_queue: str = ""
+    """The only queue that gets the messages, with their own exchange if possible. See ``Shovels.keeps_routes``."""
+    is_stream: bool = False
+    """Copy the stream ``queue`` from its first message, or from where an earlier copy to ``target_queue`` ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,13 +104,15 @@ class Shovels(ABC):
     """Manages shovels and federation upstreams. All methods raise ``ClusterError`` and its subclasses.
 
     A message leaves its queue once the destination has confirmed it. Messages in flight during a connection
-    failure may be duplicated. The ``x-shovelled`` header names the shovel that moved a message.
+    failure may be duplicated.
     """
 
     requeues_rejected = True
     """True if a message that the destination rejects returns to the source, where it counts as a delivery."""
     keeps_state = False
     """True if a stopped shovel keeps its queue for ``src-exchange`` and its count for ``src-delete-after``."""
+    keeps_routes = False
+    """True if the shovels support ``ShovelRoute.target_queue`` and ``is_stream``."""
 
     @abstractmethod
     def check(self) -> None:
@@ -151,11 +160,18 @@ class Shovels(ABC):
             "src-delete-after": route.max_messages or "never",
             "dest-protocol": protocol,
             "dest-uri": list(route.target) or local_uris,
-            "dest-exchange": route.exchange,
-            "dest-add-forward-headers": not route.is_local,
+            "dest-add-forward-headers": False,
             "ack-mode": "on-confirm",
             "reconnect-delay": route.reconnect_delay_s,
         }
+        if route.exchange:
+            value["dest-exchange"] = route.exchange
+        if route.target_queue:
+            # A queue that a user deletes during the move must not be declared again without its arguments.
+            value |= {"src-predeclared": True, "dest-predeclared": True}
+            value |= {"dest-queue": route.target_queue, KEEP_ROUTE: True}
+        if route.is_stream:
+            value["src-consumer-args"] = {"x-stream-offset": "first"}
         if route.is_local:
             value["src-predeclared"] = True
         else:
@@ -169,6 +185,10 @@ class Shovels(ABC):
     @abstractmethod
     def connected(self, vhost: str) -> frozenset[str]:
         """Return the names of the shovels that are connected at both ends."""
+
+    def caught_up(self, vhost: str) -> frozenset[str]:
+        """Return the names of the shovels that have copied their whole stream, which is idle for some seconds."""
+        return frozenset()
 
     def stop(self, vhost: str, name: str) -> None:
         """Stop and delete a shovel. Raises ``NotFound``."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from itertools import takewhile
 from typing import Any, Final
 
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
@@ -73,6 +74,8 @@ def describe_transfers(
 
     ``new_policies`` and ``new_exchanges`` are those that the move has yet to create at the destination.
     """
+    # A stream keeps its messages, so a copy cannot lose any.
+    pairs = [pair for pair in pairs if pair[0].type != "stream"]
     source_topology, target_topology, created = (
         link.source.topology(),
         link.target.topology(),
@@ -165,6 +168,10 @@ class MoveRun:
         started = link.started()
         pairs = self._read_queues()
         is_connected = self._check_connections(started)
+        streams = [source for source, _destination in pairs if source.type == "stream"]
+        pairs = [pair for pair in pairs if pair[0].type != "stream"]
+        stream_shovels = {self._shovels[stream.name].name for stream in streams}
+        lagging = self._copy_streams(streams, started)
         # A pause removes the shovels between two runs.
         self._interrupted |= {
             name for name in self._previously_busy if self._shovels[name].name not in started
@@ -182,16 +189,17 @@ class MoveRun:
         consumers = self._record_baselines(sources, transfers, started)
         has_started = self._start_shovels(sources, transfers, started)
         self._progress.observe(
-            left=unknown + sum(source.messages or 0 for source in sources),
-            consumers=consumers,
+            left=unknown + len(lagging) + sum(source.messages or 0 for source in sources),
+            # One consumer of each stream is its shovel.
+            consumers=consumers + sum(max(0, (stream.consumers or 0) - 1) for stream in streams),
             # The shovel's deliveries are counted whichever protocol or feature brought the messages.
-            activity=sum(sum(source.counts.values()) for source in sources),
-            has_shovels=has_started or bool(started),
+            activity=sum(sum(source.counts.values()) for source in (*sources, *streams)),
+            has_shovels=has_started or bool(started - stream_shovels),
         )
         busy = [source.name for source in sources if source.messages]
         if self._progress.should_stop_shovels:
-            link.stop_shovels()
-        queue_clients = QueueClients.for_queues(sources, link.source, link.name)
+            link.stop_shovels(keep=stream_shovels)  # Only its shovel shows that a stream has a new message.
+        queue_clients = QueueClients.for_queues([*sources, *streams], link.source, link.name)
         state = {
             "failed": dict(self._failed),
             "outages": dict(self._outages),
@@ -199,7 +207,7 @@ class MoveRun:
             "limits": dict(self._limits),
             "busy": busy,
             "interrupted": sorted(self._interrupted),
-            "rows": _progress_rows(sources, queue_clients),
+            "rows": _progress_rows([*sources, *lagging], queue_clients),
         }
         return self._progress.step({**self._cursor, **state}, queue_clients, is_connected=is_connected)
 
@@ -215,6 +223,9 @@ class MoveRun:
         for source in find_queues(link.source, link.source_vhost, names):
             if source.name not in destinations:
                 self._fail(source.name, _(DESTINATION_DELETED_MESSAGE))
+                continue
+            if source.type == "stream":
+                pairs.append((source, destinations[source.name]))
                 continue
             # The destination is counted first, so that a message that moves in between is not counted twice.
             destination = link.target.recount(destinations[source.name])
@@ -307,15 +318,29 @@ class MoveRun:
             if not started and not has_started:
                 self._link.open()
             delivery_limit = transfer.source.settings.delivery_limit if transfer.source else None
-            try:
-                shovel.open(delivery_limit, capacity)
-            except TemporarilyUnavailable:
-                raise
-            except (NotFound, RequestRejected) as error:
-                self._fail(source.name, str(error))
-            else:
-                has_started = True
+            has_started |= self._try_open(source.name, partial(shovel.open, delivery_limit, capacity))
         return has_started
+
+    def _copy_streams(self, streams: Sequence[Queue], started: frozenset[str]) -> list[Queue]:
+        """Start the missing shovels of ``streams``. Return the streams that are not copied to their end."""
+        streams = [stream for stream in streams if stream.name not in self._failed]
+        missing = [stream.name for stream in streams if self._shovels[stream.name].name not in started]
+        if missing:
+            self._link.open()
+        deadline = time.monotonic() + START_TIMEOUT_S
+        for name in takewhile(lambda _name: time.monotonic() < deadline, missing):
+            self._try_open(name, self._shovels[name].open_stream)
+        caught_up = self._link.caught_up() if streams else frozenset()
+        return [stream for stream in streams if self._shovels[stream.name].name not in caught_up]
+
+    def _try_open(self, name: str, open_shovel: Callable[[], None]) -> bool:
+        try:
+            open_shovel()
+        except TemporarilyUnavailable:
+            raise
+        except (NotFound, RequestRejected) as error:
+            self._fail(name, str(error))
+        return name not in self._failed
 
 
 def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
@@ -367,6 +392,21 @@ def count_moved_messages(
             )
         transfer = Transfer(destination, after[destination.key], transferred, source=source)
         yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
+
+
+def describe_incomplete_copies(link: ShovelBridge, names: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for each stream in ``names`` whose copy has fewer messages than the source."""
+    streams = [
+        queue for queue in find_queues(link.source, link.source_vhost, names) if queue.type == "stream"
+    ]
+    for source in link.source.recount_all(streams):
+        copy = link.target.find_queue(link.target_vhost, source.name)
+        copied = link.target.recount(copy).messages if copy else 0
+        if (missing := (source.messages or 0) - (copied or 0)) > 0:
+            yield _(
+                "The copy of the stream %(queue)s lacks up to %(messages)s. RabbitMQ also counts stored consumer "
+                "offsets, and does not deliver compressed batches over AMQP 0-9-1. Retention can differ too."
+            ) % {"queue": source.name, "messages": plurals.messages(missing)}
 
 
 def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> Iterator[str]:

@@ -203,16 +203,15 @@ def with_known_counts(cluster: Cluster, queues: Iterable[Queue]) -> list[Queue]:
         return [cluster.recount(queue) if queue.led and queue.lacks_statistics else queue for queue in queues]
 
 
-def move_refusal(queue: Queue) -> str:
+def move_refusal(queue: Queue, *, copies_streams: bool = False) -> str:
     """Return the reason why a queue from ``with_known_counts`` cannot be moved, or ``""``."""
     if queue.is_internal:
         return _("The console uses this queue for its own tasks.")
     if queue.mqtt_role:
         return _("This queue stores MQTT sessions or retained messages. Back it up and restore it instead.")
-    if queue.type == "stream":
+    if queue.type == "stream" and not copies_streams:
         return _(
-            "A stream retains consumed messages, so it would never become empty. Read it again from the "
-            "destination instead."
+            "A stream can be copied only to the embedded cluster, with an administrator's access to the source."
         )
     if queue.exclusive or queue.auto_delete:
         return _(
@@ -226,6 +225,15 @@ def move_refusal(queue: Queue) -> str:
     if queue.is_paused or queue.is_breaker_open:
         return _("The queue is paused or its circuit breaker is open. Resume its deliveries first.")
     return ""
+
+
+def stream_warnings(queues: Iterable[Queue]) -> Iterator[str]:
+    """Warn about the changes that the readers of copied streams see."""
+    if names := [queue.name for queue in queues if queue.type == "stream"]:
+        yield _(
+            "These streams are copied, and stay in the source: %s. Their messages get new offsets and write times, "
+            "so retention by age starts again, and readers cannot resume at a stored offset or time."
+        ) % format_names(names)
 
 
 def delivery_limit_warnings(queues: Iterable[Queue], types: Mapping[str, object]) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from math import ceil
@@ -94,6 +94,9 @@ class ShovelBridge:
             (self.target, source) if self.runs_in_destination else (source, self.target)
         )
         self.shovel_vhost = self.target_vhost if self.runs_in_destination else self.source_vhost
+        self.keeps_routes = self.shovel_cluster.shovels().keeps_routes
+        self.copies_streams = self.keeps_routes and self.runs_in_destination
+        """True if the shovels put messages directly into the destination's queues, which a stream's copy needs."""
         self._read_pattern = (
             f"^{re.escape(params.name)}$" if isinstance(params, MoveQueueParameters) else ".*"
         )
@@ -121,7 +124,8 @@ class ShovelBridge:
                 "^$", "^$", self._read_pattern, user=self.name, vhost=self.source_vhost
             )
         else:
-            permission = PermissionRow("^$", f"^{self.name}", "^$", user=self.name, vhost=self.target_vhost)
+            write = f"^{self.name}" + (r"|^amq\.default$" if self.keeps_routes else "")
+            permission = PermissionRow("^$", write, "^$", user=self.name, vhost=self.target_vhost)
         administration.set_permission(permission)
 
     def uris(self) -> tuple[str, ...]:
@@ -140,6 +144,10 @@ class ShovelBridge:
     def connected(self) -> frozenset[str]:
         """Return the names of the shovels that are connected at both ends."""
         return self.shovel_cluster.shovels().connected(self.shovel_vhost)
+
+    def caught_up(self) -> frozenset[str]:
+        """Return the names of the shovels that have copied their whole stream, which is idle for some seconds."""
+        return self.shovel_cluster.shovels().caught_up(self.shovel_vhost)
 
     def describe_connection_failure(self) -> str:
         """Return the possible causes and the consequences of a shovel that does not stay connected."""
@@ -186,8 +194,8 @@ class ShovelBridge:
                 % {"name": self.name, "left": join_texts("; ", leftovers)}
             )
 
-    def stop_shovels(self) -> None:
-        for name in self.started():
+    def stop_shovels(self, keep: Collection[str] = ()) -> None:
+        for name in self.started().difference(keep):
             with suppress(NotFound):
                 self.shovel_cluster.shovels().stop(self.shovel_vhost, name)
 
@@ -204,10 +212,11 @@ def wait_for_next_poll(started_at: float) -> None:
 
 
 class QueueShovel:
-    """The shovel of one queue, with an exchange bound only to the destination to preserve routing keys.
+    """The shovel of one queue. In the embedded cluster, its messages arrive with their exchange and routing key.
 
-    The exchange is auto-deleted with the destination queue. Publishing then fails and the shovel requeues its
-    messages. Otherwise RabbitMQ would confirm and drop them as unroutable.
+    Any other destination needs an exchange that is bound only to the queue, which preserves the routing keys. It is
+    auto-deleted with the queue. Publishing then fails and the shovel requeues its messages. Otherwise RabbitMQ
+    would confirm and drop them as unroutable.
     """
 
     def __init__(self, link: ShovelBridge, queue: str, suffix: str = "") -> None:
@@ -217,12 +226,7 @@ class QueueShovel:
 
     def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
         """Start the shovel. ``delivery_limit`` is the source queue's limit. The destination must exist."""
-        link, topology = self._link, self._link.target.topology()
-        topology.declare_exchange(Exchange(link.target_vhost, self.name, "fanout", auto_delete=True))
-        topology.bind(Binding(link.target_vhost, self.name, ResourceKind.QUEUE, self.queue))
-        uris = link.uris()
-        source, target = (uris, ()) if link.runs_in_destination else ((), uris)
-        route = ShovelRoute(self.queue, self.name, source, target, max_messages=max_messages)
+        link, route = self._link, replace(self._prepare_route(), max_messages=max_messages)
         # Each broken connection counts as a delivery of every message in flight.
         if delivery_limit is not None:
             route = replace(
@@ -230,6 +234,23 @@ class QueueShovel:
                 reconnect_delay_s=ceil(RECONNECT_DELAY_FACTOR * CONNECT_TIMEOUT_S / max(1, delivery_limit)),
             )
         link.shovel_cluster.shovels().start(link.shovel_vhost, self.name, route)
+
+    def open_stream(self) -> None:
+        """Start or continue to copy a stream, and follow its end. This needs ``ShovelBridge.copies_streams``."""
+        route = replace(self._prepare_route(), is_stream=True)
+        self._link.shovel_cluster.shovels().start(self._link.shovel_vhost, self.name, route)
+
+    def _prepare_route(self) -> ShovelRoute:
+        """Return the shovel's route, and declare its exchange if it needs one."""
+        link, topology = self._link, self._link.target.topology()
+        exchange = "" if link.keeps_routes and link.runs_in_destination else self.name
+        if exchange:
+            topology.declare_exchange(Exchange(link.target_vhost, exchange, "fanout", auto_delete=True))
+            topology.bind(Binding(link.target_vhost, exchange, ResourceKind.QUEUE, self.queue))
+        source, target = (link.uris(), ()) if link.runs_in_destination else ((), link.uris())
+        return ShovelRoute(
+            self.queue, exchange, source, target, target_queue=self.queue if link.keeps_routes else ""
+        )
 
     def close(self) -> None:
         """Stop the shovel. Its exchange is deleted with the destination queue or when the link is closed."""
@@ -320,9 +341,14 @@ def move_unsupported_reason(row: models.Cluster) -> str:
 def choose_shovel_cluster(row: models.Cluster, other: models.Cluster) -> models.Cluster:
     """Return the cluster that runs the shovel, or raise ``RequestRejected``.
 
-    The destination is preferred. The embedded cluster comes last, because its shovel needs a temporary user in
-    the other cluster, where the console may not be allowed to create one.
+    The embedded cluster is preferred, because it keeps the messages' exchanges, and then the destination. The
+    embedded cluster comes last if the console may not create its shovel's temporary user in the other cluster.
     """
+    for candidate, remote in ((other, row), (row, other)):
+        if candidate.adapter().shovels().keeps_routes:
+            with suppress(RequestRejected):  # Only an administrator may list the users.
+                remote.adapter().administration().users()
+                return candidate
     refusals = []
     for candidate in sorted(
         (other, row), key=lambda candidate: candidate.kind == models.Cluster.Kind.EMBEDDED

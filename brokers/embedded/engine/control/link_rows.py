@@ -48,3 +48,5 @@ class LinkRow:
     error: str = ""
     """The last error. It remains after the link has recovered."""
     error_at: float | None = None
+    is_caught_up: bool = False
+    """True if the source is a stream whose messages are all forwarded, and which has had no new one for seconds."""

@@ -19,6 +19,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.accounting import Owner
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.table import Table, encode_table
+from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
 from brokers.embedded.engine.core.links.frames import FRAME_MAX
 from brokers.embedded.engine.core.links.uri import TLS_FILE_OPTIONS, AmqpUri
 from brokers.embedded.engine.core.metadata.accounts import Account
@@ -86,8 +87,13 @@ class LinkHost(Component):
         except ControlError as error:
             raise LinkError(f"cannot update the link's replicated state: {error.text}") from error
 
-    async def connect(self, uri: AmqpUri, parameter: Parameter, name: str) -> Client:
-        """Open a connection for a link of ``parameter``. Raise ``LinkError``, ``AmqpError`` or ``OSError``."""
+    async def connect(
+        self, uri: AmqpUri, parameter: Parameter, name: str, direct_queue: str | None = None
+    ) -> Client:
+        """Open a connection for a link of ``parameter``. Raise ``LinkError``, ``AmqpError`` or ``OSError``.
+
+        All publishes of a local connection go to ``direct_queue``, if given, with any exchange and routing key.
+        """
         properties: Table = {
             "product": "mqconsole",
             "version": __version__,
@@ -110,7 +116,7 @@ class LinkHost(Component):
                 (int(uri.options.get("connection_timeout", 0)) or CONNECT_TIMEOUT_MS) / 1000
             ):
                 client = await (
-                    self._open_local(uri, owner, properties, memory)
+                    self._open_local(uri, owner, properties, memory, direct_queue)
                     if uri.is_local
                     else self._dial(uri, owner, memory)
                 )
@@ -139,7 +145,9 @@ class LinkHost(Component):
 
         return release
 
-    async def _open_local(self, uri: AmqpUri, owner: str | None, properties: Table, memory: Owner) -> Client:
+    async def _open_local(
+        self, uri: AmqpUri, owner: str | None, properties: Table, memory: Owner, direct_queue: str | None
+    ) -> Client:
         """Connect through a socket pair, so that the node serves, limits and lists the link like any client."""
         ours, theirs = socket.socketpair()
         streams = await asyncio.open_connection(sock=ours, limit=CHUNK_BYTES)
@@ -160,7 +168,13 @@ class LinkHost(Component):
                 # The owner's permissions still apply, and any change of the user closes the connection.
                 user = self.metadata.state.users.get(owner or "")
                 principal = Account(owner or CONSOLE_USER, "internal", (IMPERSONATOR,), user)
+            elif (
+                direct_queue is not None
+            ):  # The messages could name exchanges that the owner cannot write to.
+                raise LinkError(f"'{KEEP_ROUTE}' needs an administrator as the shovel's owner, not {owner!r}")
             self._broker.register_direct(connection, principal)
+            if direct_queue is not None:
+                self._broker.router.direct_queues[connection] = direct_queue
         except BaseException:
             client.abort()
             raise

@@ -63,6 +63,8 @@ class LinkSpec:
     reconnect_delay_s: float
     group: int | None = None
     """The Raft group of a federated queue. Its link follows the leader, which knows the consumers' demand."""
+    direct_queue: str | None = None
+    """The local queue that receives every message, whatever its route."""
 
 
 class Link(ABC):
@@ -115,6 +117,9 @@ class Link(ABC):
 
     async def clean_up(self) -> None:  # noqa: B027  It is optional.
         """Delete the link's own resources after it was deleted and has stopped. See ``call_source``."""
+
+    def on_source_polled(self) -> None:  # noqa: B027  It is optional.
+        """Handle the source's answer to the periodic request for its length."""
 
     def on_delivery(self, message: Message) -> None:
         if not (message.problem or self.forwarder.problem):
@@ -269,7 +274,8 @@ class Link(ABC):
             await source.close()
 
     async def _connect(self, end: str, uri: AmqpUri) -> Client:
-        self._clients[end] = await self.host.connect(uri, self.spec.parameter, str(self))
+        direct_queue = self.spec.direct_queue if end == "destination" else None
+        self._clients[end] = await self.host.connect(uri, self.spec.parameter, str(self), direct_queue)
         return self._clients[end]
 
     async def _serve_end(
@@ -367,6 +373,7 @@ class Link(ABC):
                 _log.info("%s cannot read the length of its source: %r", self, error.text)
                 backlog = None
             self.row = replace(self.row, backlog=backlog)
+            self.on_source_polled()
             await asyncio.sleep(POLL_INTERVAL_S * (60 if backlog is None else 1))
 
     # -- forwarding -----------------------------------------------------------------------------------

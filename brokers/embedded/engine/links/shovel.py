@@ -32,11 +32,17 @@ from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.messages.table_values import arguments_from_json
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.changes.parameters import MAX_PARAMETERS
-from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, Parameter
+from brokers.embedded.engine.core.metadata.parameters import (
+    INTERNAL_PURPOSE,
+    SHOVEL,
+    Parameter,
+    default_vhost,
+    stream_copy_key,
+)
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue_protocol.stream import CURSOR_ARGUMENT, OFFSET_ARGUMENT
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
-from brokers.embedded.engine.links.client import Client, PermanentLinkError
+from brokers.embedded.engine.links.client import Client, LinkError, PermanentLinkError
 from brokers.embedded.engine.links.host import LinkHost
 from brokers.embedded.engine.links.link import Link, LinkSpec
 
@@ -46,8 +52,11 @@ CHECKPOINT_INTERVAL_S: Final = 1.0
 MIN_CHECKPOINT_INTERVAL_S: Final = 0.005
 REREAD_TIMEOUT_S: Final = 5.0
 """A stream that delivers nothing for this long has no message at the requested offset."""
+CAUGHT_UP_POLLS: Final = 3
+"""A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
 _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last"})
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
+_POSITION_HEADERS: Final = _CURSOR_HEADER | {OFFSET_ARGUMENT}
 
 _log = logging.getLogger(__name__)
 
@@ -67,7 +76,9 @@ def _build_spec(parameter: Parameter) -> LinkSpec:
     )
     row = LinkRow(parameter.vhost, "shovel", parameter.name, "stopped", source, destination)
     key, delay_s = f"{SHOVEL}:{parameter.name}", shovel.reconnect_delay or inf
-    return LinkSpec(key, Shovel, parameter, shovel, row, sources, destinations, delay_s)
+    return LinkSpec(
+        key, Shovel, parameter, shovel, row, sources, destinations, delay_s, direct_queue=shovel.direct_queue
+    )
 
 
 class Shovel(Link):
@@ -83,6 +94,9 @@ class Shovel(Link):
     - ``remaining``: the number of messages left to move.
     - ``counted``: checksums of the counted messages whose acknowledgement may not have reached the source.
     - ``queue``, ``binding``: the shovel's own queue for ``src-exchange``, and its exchange and routing key.
+
+    If a stream is copied with ``dest-keep-route``, the checkpoint belongs to the destination queue, whose Raft
+    group is ``group``. A later shovel between the same two queues therefore continues the copy.
     """
 
     def __init__(self, host: LinkHost, spec: LinkSpec) -> None:
@@ -102,6 +116,12 @@ class Shovel(Link):
         self._saving = asyncio.Lock()
         self._is_delayed: dict[str, bool | None] = {}
         """By destination of ``x-delay`` messages: True for a delayed exchange of RabbitMQ, None if unknown."""
+        self._idle_polls = 0
+        self._copy_vhost = spec.destination_uris[0].vhost or default_vhost(SHOVEL, self.vhost)
+        is_copy = spec.direct_queue and OFFSET_ARGUMENT in self._shovel.src_consumer_args
+        self._copy_key = stream_copy_key(spec.direct_queue or "") if is_copy else ""
+        self._copy_group: int | None = None
+        """The Raft group of the destination to which the checkpoint of a copy refers."""
 
     async def prepare_destination(self, destination: Client) -> None:
         shovel = self._shovel
@@ -137,7 +157,10 @@ class Shovel(Link):
             local.type == "stream" if local else await _is_remote_stream(source, queue)
         )
         self._is_checkpointed = self._is_stream or shovel.src_delete_after != "never"
+        if self._copy_key:
+            self._load_copy_checkpoint()
         await self._resume_from_checkpoint(source)
+        self._idle_polls = 0
         self._expected_offset = self.checkpoint.get("offset", 0)
         if self._is_stream and source.is_mqconsole:
             arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
@@ -153,6 +176,40 @@ class Shovel(Link):
         if self._is_checkpointed:
             source.spawn(lambda: self._run_checkpoint_loop(source))
         return queue
+
+    def _find_copy_group(self) -> int:
+        return self.host.metadata.state.queue(self._copy_vhost, self.spec.direct_queue or "").group
+
+    def _load_copy_checkpoint(self) -> None:
+        self._copy_group = self._find_copy_group()
+        checkpoints = self.host.metadata.state.vhost(self._copy_vhost).link_checkpoints
+        saved = checkpoints.get(self._copy_key, {})
+        # A checkpoint that was in flight when the queue was deleted must not apply to its successor.
+        self.checkpoint = saved if saved.get("group") == self._copy_group else {}
+
+    def _check_copy_destination(self) -> None:
+        if self._copy_key and self._copy_group != self._find_copy_group():
+            raise LinkError("the destination was recreated, so the stream is copied again")
+
+    async def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        self._check_copy_destination()
+        if not self._copy_key:
+            await super().save_checkpoint(checkpoint)
+        elif (checkpoint := checkpoint | {"group": self._copy_group}) != self.checkpoint:
+            # No claim is needed: the checkpoint of a replaced shovel is older, which only repeats messages.
+            await self.host.commit(commands.SetLinkCheckpoint(self._copy_vhost, self._copy_key, checkpoint))
+            self.checkpoint = checkpoint
+
+    def on_source_polled(self) -> None:
+        self._check_copy_destination()
+        is_idle = self._is_stream and self.consumer_tag is not None and not self.forwarder.unacked
+        self._idle_polls = self._idle_polls + 1 if is_idle else 0
+
+    def update_status(self) -> None:
+        super().update_status()
+        is_caught_up = self.row.state == "running" and self._idle_polls > CAUGHT_UP_POLLS
+        if is_caught_up != self.row.is_caught_up:
+            self.row = replace(self.row, is_caught_up=is_caught_up)
 
     async def _has_last_message(self, source: Client, arguments: dict[str, Any]) -> bool:
         """Read the checkpoint's message again. It is missing or different if the stream was replaced."""
@@ -216,7 +273,7 @@ class Shovel(Link):
 
     def on_delivery(self, message: Message) -> None:
         if self._is_stream:
-            message.stream_header = message.header
+            message.stream_header, self._idle_polls = message.header, 0
             if self._expected_offset and not message.problem:
                 self._report_rewind(_read_offset(message.header))
         if self._counted and message.is_redelivered and (checksum := crc32(message.body)) in self._counted:
@@ -241,7 +298,8 @@ class Shovel(Link):
 
     def transform(self, message: Message) -> bool:
         if self._is_stream:
-            message.header = rewrite_header(message.header, {}, _CURSOR_HEADER)
+            dropped = _POSITION_HEADERS if self._shovel.dest_keep_route else _CURSOR_HEADER
+            message.header = rewrite_header(message.header, {}, dropped)
         self._rewriter.rewrite(message, self.row.source.uri, self.row.destination.uri, time.time)
         if message.route[0] and message.is_mandatory and DELAY_FIELD in message.header:
             self._is_delayed.setdefault(split_route(message.route)[0])

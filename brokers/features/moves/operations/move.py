@@ -29,10 +29,12 @@ from brokers.adapters.types import Queue
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
+    describe_incomplete_copies,
     describe_incomplete_moves,
     describe_transfers,
     find_queues,
     lossy_publishers,
+    queue_names,
 )
 from brokers.features.moves.inspection import (
     alteration_risks,
@@ -49,6 +51,7 @@ from brokers.features.moves.planning import (
     move_refusal,
     planned_queue,
     queue_limit_refusal,
+    stream_warnings,
     target_queue_type,
     with_known_counts,
 )
@@ -98,7 +101,9 @@ class Move(MessageTransfer[AnyMove]):
         return count_moved_messages(ShovelBridge.from_params(cluster, params), params, result)
 
     def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
-        return describe_incomplete_moves(ShovelBridge.from_params(cluster, params), result)
+        link = ShovelBridge.from_params(cluster, params)
+        yield from describe_incomplete_moves(link, result)
+        yield from describe_incomplete_copies(link, queue_names(params))
 
 
 def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
@@ -161,6 +166,7 @@ def _with_inspection(
     return replace(
         plan,
         lines=(*plan.lines, *lines),
+        warnings=(*plan.warnings, *stream_warnings(queues)),
         params=plan.params.replace(contents=contents),
         risks=tuple(risks),
     )
@@ -206,19 +212,19 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         refuse_if_unmasking(row, (row.slug, params.vhost), (other.slug, params.to_vhost or params.vhost))
         target_cluster = other.adapter()
         [queue] = with_known_counts(cluster, [cluster.queue(params.vhost, params.name)])
-        refuse_if(move_refusal(queue))
         refuse_if(
             conflicting_move(row, queue.vhost, queue.name)
             or conflicting_move(other, resolved.to_vhost, queue.name)
         )
         resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
+        link = ShovelBridge(cluster, other, resolved)
+        refuse_if(move_refusal(queue, copies_streams=link.copies_streams))
         if resolved.to_vhost not in [vhost.name for vhost in target_cluster.administration().vhosts()]:
             reason = _("%(cluster)s has no virtual host %(vhost)s. Create it first.")
             raise PreconditionFailed(reason % {"cluster": other.name, "vhost": resolved.to_vhost})
         spec = TargetQueueSpec.for_queue(
             queue, cluster.topology(), target_cluster, resolved.to_vhost, resolved.type
         )
-        link = ShovelBridge(cluster, other, resolved)
         refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
         [queue] = cluster.recount_all([queue])
         values = _plan_values(row, link, queue.messages or 0)
@@ -312,8 +318,8 @@ class MoveVHost(Move[MoveParameters]):
             raise NotFound(_("Virtual host %s does not exist.") % vhost)
         resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
         link = ShovelBridge(cluster, other, resolved)
-        queues = _queues(cluster, vhost)
-        moving = [queue for queue in queues if not move_refusal(queue)]
+        queues = _queues_to_define(cluster, vhost, link.target)
+        moving = [queue for queue in queues if not move_refusal(queue, copies_streams=link.copies_streams)]
         if len(moving) > MAX_MOVED_QUEUES:
             reason = _(
                 "The virtual host has %(count)s queues, but at most %(maximum)s can be moved at once. Move "
@@ -362,7 +368,7 @@ class MoveVHost(Move[MoveParameters]):
             ),
         ]
         warnings = [
-            *_unmovable_warnings(queues),
+            *_unmovable_warnings(queue for queue in queues if queue.name not in resolved.names),
             *_conflict_warnings(different, other.name),
             *(_queue_type_warnings(moving, exported, present) if to_rabbitmq else ()),
             *(_ignored_policy_warnings(moving, adapted) if to_rabbitmq else ()),
@@ -473,8 +479,7 @@ def _durable_items(definitions: Definitions) -> list[Item]:
     return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]
 
 
-def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, type_: str) -> Definitions:
-    """Return a virtual host's definitions, adapted to the target cluster, with the users that can access it."""
+def _queues_to_define(cluster: Cluster, vhost: str, target_cluster: Cluster) -> list[Queue]:
     queues = _queues(cluster, vhost)
     if (
         target_cluster.histories() is None and (histories := cluster.histories()) is not None
@@ -483,6 +488,12 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
             histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost
         }
         queues = [queue for queue in queues if queue.name not in history_streams]
+    return queues
+
+
+def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, type_: str) -> Definitions:
+    """Return a virtual host's definitions, adapted to the target cluster, with the users that can access it."""
+    queues = _queues_to_define(cluster, vhost, target_cluster)
     definitions = without_move_objects(
         _with_transient(cluster, vhost, [queue for queue in queues if not move_refusal(queue)])
     )

@@ -8,7 +8,14 @@ from typing import Any, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.table import encode_table
-from brokers.embedded.engine.core.links.definitions import parse_shovel, parse_upstream, parse_upstream_set
+from brokers.embedded.engine.core.formats import FormatTooOld
+from brokers.embedded.engine.core.links.definitions import (
+    KEEP_ROUTE,
+    KEEP_ROUTE_FORMAT,
+    parse_shovel,
+    parse_upstream,
+    parse_upstream_set,
+)
 from brokers.embedded.engine.core.links.uri import (
     PASSWORD_MASK,
     TLS_FILE_OPTIONS,
@@ -71,6 +78,11 @@ def admit_parameter(
             raise ValueError("the name must have 1 to 255 bytes")
         check_table_size({"value": value}, "a parameter", max_bytes=MAX_VALUE_BYTES)
         uris = _parse(component, value)
+        if component == SHOVEL and KEEP_ROUTE in value:
+            if state.format < KEEP_ROUTE_FORMAT:
+                raise FormatTooOld(f"'{KEEP_ROUTE}'", KEEP_ROUTE_FORMAT, state.format)
+            if not is_trusted and parse_shovel(value).direct_queue:
+                raise ValueError(f"only an administrator can use '{KEEP_ROUTE}' without a 'dest-exchange'")
         for upstream, _ in parse_upstream_set(value) if component == UPSTREAM_SET else ():
             check_upstream_use(state.vhost(vhost).parameters, {UPSTREAM: upstream}, author)
         local_vhosts = [uri.vhost or default_vhost(component, vhost) for uri in uris if uri.is_local]
@@ -87,7 +99,7 @@ def admit_parameter(
         known = stored.value if stored and can_reuse else {}
         if not allows_masks:
             value = map_uris(value, lambda key, uri: _unmask(key, uri, known.get(key, [])))
-    except ValueError as error:
+    except (ValueError, FormatTooOld) as error:
         raise errors.precondition_failed(f"invalid {component:.50} {name!r:.300}: {error}") from None
     is_sealed = stored is None or stored.is_sealed or _select_uris(value) != _select_uris(stored.value)
     return Parameter(vhost, component, name, value, owner, is_sealed=author is None and is_sealed)

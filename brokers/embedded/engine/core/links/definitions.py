@@ -18,6 +18,9 @@ from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM_SE
 MAX_URIS: Final = 16
 ALL_UPSTREAMS: Final = "all"
 """The implicit upstream set."""
+KEEP_ROUTE: Final = "dest-keep-route"
+KEEP_ROUTE_FORMAT: Final = 17
+"""The cluster format that added ``KEEP_ROUTE``. An older node cannot parse a definition that has the key."""
 
 AckMode = Literal["on-confirm", "on-publish", "no-ack"]
 _Protocol = Literal["amqp091", "local"]
@@ -89,6 +92,16 @@ class ShovelDefinition(_Definition, frozen=True, kw_only=True):
     dest_predeclared: bool = False
     dest_drop_unroutable: bool = False
     """RabbitMQ has no such key, and always drops them."""
+    dest_keep_route: bool = False
+    """Put each message into ``dest_queue`` only, with its exchange and routing key. RabbitMQ has no such key.
+
+    Another broker cannot do that, and needs a ``dest_exchange`` that is bound only to the queue.
+    """
+
+    @property
+    def direct_queue(self) -> str | None:
+        """The queue of this cluster that receives every message without routing, if there is one."""
+        return self.dest_queue if self.dest_keep_route and self.dest_exchange is None else None
 
     @property
     def src_uris(self) -> list[AmqpUri]:
@@ -157,7 +170,12 @@ def parse_shovel(value: object) -> ShovelDefinition:
     shovel = _convert(fields, ShovelDefinition)
     if (shovel.src_queue is None) == (shovel.src_exchange is None):
         raise ValueError("specify exactly one of 'src-queue' and 'src-exchange'")
-    if shovel.dest_queue is not None and shovel.dest_exchange is not None:
+    if shovel.dest_keep_route:
+        if not shovel.dest_queue or shovel.dest_exchange_key is not None:
+            raise ValueError(f"'{KEEP_ROUTE}' needs a 'dest-queue', and no 'dest-exchange-key'")
+        if shovel.direct_queue and not all(uri.is_local for uri in shovel.dest_uris):
+            raise ValueError(f"'{KEEP_ROUTE}' on another broker needs a 'dest-exchange' for the queue")
+    elif shovel.dest_queue is not None and shovel.dest_exchange is not None:
         raise ValueError("specify at most one of 'dest-queue' and 'dest-exchange'")
     if shovel.ack_mode == "no-ack" and isinstance(shovel.src_delete_after, int):
         raise ValueError("a numerical 'src-delete-after' needs an 'ack-mode' other than 'no-ack'")

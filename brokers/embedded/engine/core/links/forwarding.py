@@ -126,7 +126,7 @@ class ForwardingWindow:
             self._queue_retries()
 
     def _back_off(self, message: Message, now: float, *, is_nack: bool) -> None:
-        has_exchange, target = message.route[0] > 0, message.describe_target()
+        has_exchange, target = message.route[0] > 0 and not message.direct_queue, message.describe_target()
         # RabbitMQ also returns a message that a delayed exchange has stored.
         may_duplicate = has_exchange and not self.is_ordered and (is_nack or DELAY_FIELD in message.header)
         self._delay_retry(now, *(FANOUT_RETRY_DELAYS_S if may_duplicate else RETRY_DELAYS_S))

@@ -36,6 +36,8 @@ class Message:
     route: bytes
     header: bytes = b""
     body: bytes = b""
+    direct_queue: str | None = None
+    """The only queue that receives the message, if ``route`` does not select it."""
     stream_header: bytes = b""
     """The header as a stream has delivered it, with the offset and the cursor."""
     is_mandatory: bool = True
@@ -46,7 +48,7 @@ class Message:
     """Why the message cannot be forwarded. Its content may then be incomplete."""
 
     def describe_target(self) -> str:
-        exchange, key = split_route(self.route)
+        exchange, key = ("", self.direct_queue) if self.direct_queue else split_route(self.route)
         return f"exchange {exchange!r} with routing key {key!r}" if exchange else f"queue {key!r}"
 
     def encode_publish(self, frame_max: int) -> list[bytes | memoryview]:

@@ -40,6 +40,11 @@ Parameters = Mapping[tuple[str, str], Parameter]
 """Parameters by component and name."""
 
 
+def stream_copy_key(queue: str) -> str:
+    """Return the key of the checkpoint that records how much of a stream was copied into ``queue``."""
+    return f"stream-copy:{queue}"
+
+
 def default_vhost(component: str, vhost: str) -> str:
     """Return the virtual host of a URI that names none, in a parameter of ``vhost``. This is RabbitMQ's rule."""
     return DEFAULT_VHOST if component == SHOVEL else vhost

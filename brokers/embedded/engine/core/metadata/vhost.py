@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from brokers.embedded.engine.core.metadata.budget import CascadeBudget
 from brokers.embedded.engine.core.metadata.mqtt import MqttState
-from brokers.embedded.engine.core.metadata.parameters import Parameter
+from brokers.embedded.engine.core.metadata.parameters import Parameter, stream_copy_key
 from brokers.embedded.engine.core.metadata.policies import Policy
 from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
@@ -184,6 +184,7 @@ class VHost:
     def remove_queue(self, name: str) -> list[Definition]:
         """Remove a queue. Return the bindings and auto-delete exchanges that were removed with it."""
         self._resource_bytes -= measure_resource(self.queues.pop(name))
+        self.link_checkpoints.pop(stream_copy_key(name), None)
         bindings = list(self._by_target.get((ResourceKind.QUEUE, name), {}).values())
         for binding in bindings:
             self._remove_binding(binding)

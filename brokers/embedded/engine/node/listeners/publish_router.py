@@ -84,6 +84,8 @@ class PublishRouter:
         """Connections that may have cached a route or a checked header since the last topology change."""
         self._aggregators: dict[ClientChannel, ConfirmAggregator] = {}
         self._ordered: dict[ClientConnection, OrderedChannels] = {}
+        self.direct_queues: dict[ClientConnection, str] = {}
+        """The queue that gets all publishes of a shovel's connection. Their routes are stored, but not followed."""
 
     def on_topology_changed(self) -> None:
         """Invalidate the caches if the metadata that they depend on has changed.
@@ -110,6 +112,7 @@ class PublishRouter:
 
     def forget_connection(self, connection: ClientConnection) -> None:
         self._connections_with_cache.discard(connection)
+        self.direct_queues.pop(connection, None)
         for state in self._ordered.pop(connection, {}).values():
             state.forget_rejections()
         self._route_pool.release(connection.routes.clear)
@@ -122,8 +125,9 @@ class PublishRouter:
         return account is not None and IMPERSONATOR in account.tags
 
     def resolve(self, channel: ClientChannel, route: bytes) -> Target:
-        exchange, key = split_route(route)
         connection = channel.connection
+        direct_queue = self.direct_queues.get(connection)
+        exchange, key = split_route(route) if direct_queue is None else (DEFAULT_EXCHANGE, direct_queue)
         budget = WorkBudget()
         vhost = authorize_publish(
             self._metadata, connection.vhost, connection.principal, exchange, (key,), budget
@@ -154,7 +158,7 @@ class PublishRouter:
         headers = properties.headers or {}
         check_sender_routes(headers)
         keys = sender_routes(headers)
-        if keys:
+        if keys and connection not in self.direct_queues:
             exchange, key = split_route(route)
             budget = WorkBudget()
             authorize_publish(
