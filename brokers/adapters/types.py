@@ -79,6 +79,8 @@ class Queue(rows.Queue):
     """True if the queue is not replicated but survives a restart of its node."""
     leader_stays: bool = False
     """True if leadership cannot be transferred, so rebalancing ignores the queue."""
+    gets: int | None = None
+    """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
 
     @property
     def key(self) -> QueueKey:

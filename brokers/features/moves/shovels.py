@@ -219,9 +219,10 @@ class QueueShovel:
     would confirm and drop them as unroutable.
     """
 
-    def __init__(self, link: ShovelBridge, queue: str, suffix: str = "") -> None:
+    def __init__(self, link: ShovelBridge, queue: str, suffix: str = "", target_queue: str = "") -> None:
         self._link = link
         self.queue = queue
+        self._target_queue = target_queue or queue
         self.name = link.name + suffix
 
     def open(self, delivery_limit: int | None, max_messages: int | None) -> None:
@@ -246,11 +247,22 @@ class QueueShovel:
         exchange = "" if link.keeps_routes and link.runs_in_destination else self.name
         if exchange:
             topology.declare_exchange(Exchange(link.target_vhost, exchange, "fanout", auto_delete=True))
-            topology.bind(Binding(link.target_vhost, exchange, ResourceKind.QUEUE, self.queue))
+            self._bind_exchange()
         source, target = (link.uris(), ()) if link.runs_in_destination else ((), link.uris())
         return ShovelRoute(
-            self.queue, exchange, source, target, target_queue=self.queue if link.keeps_routes else ""
+            self.queue, exchange, source, target, target_queue=self._target_queue if link.keeps_routes else ""
         )
+
+    def _bind_exchange(self) -> None:
+        target, vhost, queue = self._link.target, self._link.target_vhost, self._target_queue
+        if queue == self.queue:
+            target.topology().bind(Binding(vhost, self.name, ResourceKind.QUEUE, queue))
+            return
+        # The source stands in for a queue that may be exclusive. RabbitMQ lets only an import bind such a queue.
+        row = {"vhost": vhost, "source": self.name, "destination": queue, "destination_type": "queue"}
+        binding = row | {"routing_key": "", "arguments": {}}
+        for omission in target.content().import_definitions({"bindings": [binding]}):
+            raise RequestRejected(omission.reason)
 
     def close(self) -> None:
         """Stop the shovel. Its exchange is deleted with the destination queue or when the link is closed."""

@@ -1,0 +1,345 @@
+"""Runs the shovels that carry the messages of one virtual host to their consumers during a migration."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
+
+from brokers import models
+from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, QueueBehavior, ResourceKind
+from brokers.adapters.types import Queue
+from brokers.features.migration.direction import (
+    OPPOSITE,
+    QueueHistory,
+    Side,
+    choose_source,
+    expiry_wait_s,
+    free_capacity,
+)
+from brokers.features.migration.mirror import (
+    STAND_IN_ARGUMENT,
+    Mirror,
+    VHostView,
+    delete_stand_in,
+    digest,
+    is_private,
+    stand_in_name,
+)
+from brokers.features.migration.usage import is_drained_by_migration
+from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.execution import START_TIMEOUT_S
+from brokers.features.moves.shovels import MoveParameters, QueueShovel, ShovelBridge, track_outage
+from brokers.framework.operations.conservation import baseline_of
+from brokers.text.translatable import gettext as _
+
+MAX_SHOVELS: Final = 100
+"""Shovels per virtual host, apart from those of streams. Each has a connection to both clusters."""
+MAX_RECOUNTED_QUEUES: Final = 200
+"""With more queues, a poll counts only those with a recent shovel, and uses the statistics of the others."""
+STATISTICS_DELAY_S: Final = 60.0
+"""Time for which RabbitMQ's statistics may still show a stopped shovel as a consumer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Phase:
+    """The state of the whole migration at one poll. Times are wall-clock."""
+
+    now: float
+    started_at: float
+    cutover_at: float | None
+    """The time since which the old side has no clients."""
+    is_ending: bool
+    """True if nothing publishes to the old side anymore, so that only a queue with messages needs a shovel."""
+
+
+@dataclass(slots=True)
+class Route:
+    """A queue on both sides, or a temporary queue with its stand-in."""
+
+    name: str
+    history: QueueHistory
+    queues: dict[Side, Queue] = field(default_factory=dict)
+    source: Side | None = None
+    """The side that needs a shovel."""
+    max_messages: int | None = None
+    status: str = ""
+
+    @property
+    def is_stream(self) -> bool:
+        return any(queue.type == "stream" for queue in self.queues.values())
+
+    @property
+    def has_messages(self) -> bool:
+        return self.source is not None and bool(self.queues[self.source].messages)
+
+
+class VHostBridge:
+    """Connects a virtual host of RabbitMQ with that of the embedded cluster, in which all shovels run.
+
+    The names of the temporary resources depend only on the clusters and the virtual host, so that a later operation
+    takes over those that a failed one has left. All methods raise ``ClusterError``.
+    """
+
+    def __init__(
+        self, old: models.Cluster, new: models.Cluster, vhost: str, state: Mapping[str, Any] | None = None
+    ) -> None:
+        self.vhost, state = vhost, state or {}
+        self.clusters: dict[Side, Cluster] = {"old": old.adapter(), "new": new.adapter()}
+        self.links: dict[Side, ShovelBridge] = {}
+        """By the side from which the shovels take messages."""
+        rows: dict[Side, models.Cluster] = {"old": old, "new": new}
+        for side, source in rows.items():
+            target = rows[OPPOSITE[side]]
+            params = {"vhost": vhost, "to_vhost": vhost, "to_cluster": target.slug}
+            identity = {
+                "move": digest(source.slug, target.slug, vhost),
+                "runs_in_destination": target.kind == models.Cluster.Kind.EMBEDDED,
+            }
+            self.links[side] = ShovelBridge(
+                self.clusters[side], target, MoveParameters.load(params | identity)
+            )
+        self.histories = {key: QueueHistory(**item) for key, item in state.get("queues", {}).items()}
+        self.mirror = Mirror(state.get("shared", ()))
+        self.rows: list[dict[str, Any]] = []
+        """The queues and exchanges that have messages on the old side or a problem."""
+        self.unreachable: list[str] = []
+        self.remaining = self.consumers = self.activity = 0
+        self.has_shovels = False
+
+    def as_json(self) -> dict[str, Any]:
+        stored = {
+            key: {name: value for name, value in asdict(history).items() if value}
+            for key, history in self.histories.items()
+        }
+        return {
+            "queues": {key: item for key, item in stored.items() if item},
+            "shared": sorted(self.mirror.shared),
+        }
+
+    def stop_shovels(self) -> None:
+        for link in self.links.values():
+            link.stop_shovels()
+
+    def close(self) -> None:
+        """Delete the shovels and their resources. A stand-in with messages stays for a resumed migration."""
+        for link in self.links.values():
+            link.close()
+        for cluster in self.clusters.values():
+            for queue in cluster.snapshot().queues:
+                if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
+                    delete_stand_in(cluster, queue, if_empty=True)
+
+    def poll(self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, accepts_loss: bool) -> None:
+        """Update the definitions, the shovels and the progress. ``queues`` are those of each whole cluster."""
+        views = {side: VHostView(self.clusters[side], self.vhost, queues[side]) for side in OPPOSITE}
+        started = {name for link in self.links.values() for name in link.started()}
+        routes = self._read_routes(views, started, phase)
+        self.mirror.update(views, self._find_temporary_queues(routes, views, phase))
+        behaviors = {
+            side: view.topology.behaviors(list(view.queues.values())) for side, view in views.items()
+        }
+        for route in routes.values():
+            if len(route.queues) == len(OPPOSITE):
+                self._choose_source(route, phase)
+            if side := route.source:
+                source, target = route.queues[side], route.queues[OPPOSITE[side]]
+                behavior = behaviors[OPPOSITE[side]][target.key]
+                if not (accepts_loss or route.is_stream):
+                    route.max_messages = free_capacity(source, target, behavior)
+                # A shovel also keeps an idle copy from expiring.
+                is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None
+                is_kept = not phase.is_ending and (is_urgent or route.history.shovel == side)
+                if route.max_messages == 0:
+                    route.source, route.status = None, _("waiting for room in the other side's full queue")
+                elif not (route.has_messages or is_kept or route.is_stream):
+                    route.source = None
+        self._check_shovels(routes, views, behaviors, phase.now)
+        self._update_shovels(routes, started, behaviors)
+        self._measure(routes, views, phase)
+
+    def _shovel(self, key: str, route: Route, side: Side) -> QueueShovel:
+        source, target = (route.queues.get(end) for end in (side, OPPOSITE[side]))
+        return QueueShovel(
+            self.links[side], source.name if source else "", f"-{digest(key)}", target.name if target else ""
+        )
+
+    def _read_routes(
+        self, views: Mapping[Side, VHostView], started: Collection[str], phase: Phase
+    ) -> dict[str, Route]:
+        """Pair the queues of both sides, count them, and record their use."""
+        routes: dict[str, Route] = {}
+        for side, view in views.items():
+            for name, queue in view.queues.items():
+                # Both sides can have a private queue of the same name, and each has its own stand-in.
+                is_alias = name.startswith(MOVE_PREFIX)
+                owner = OPPOSITE[side] if is_alias else side if is_private(queue) else ""
+                key = f"{owner}:{stand_in_name(queue)}"
+                history = self.histories.get(key) or QueueHistory(stopped_at=phase.started_at)
+                route = routes.setdefault(key, Route(name, history))
+                route.queues[side], route.name = queue, route.name if is_alias else name
+        is_exact = phase.is_ending or len(routes) <= MAX_RECOUNTED_QUEUES
+        for key, route in routes.items():
+            history = route.history
+            shovel = next((side for side in OPPOSITE if self._shovel(key, route, side).name in started), None)
+            had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
+            if (is_exact or shovel or history.shovel or had_shovel) and not route.is_stream:
+                for side, queue in route.queues.items():
+                    route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
+            history.observe(route.queues, shovel, phase.now)
+        self.histories = {key: route.history for key, route in routes.items()}
+        return routes
+
+    def _find_temporary_queues(
+        self, routes: Mapping[str, Route], views: Mapping[Side, VHostView], phase: Phase
+    ) -> dict[Side, list[Queue]]:
+        """Return the queues that need a stand-in, and delete the stand-ins whose queue is gone."""
+        temporary: dict[Side, list[Queue]] = {"old": [], "new": []}
+        for route in routes.values():
+            history = route.history
+            originals = {
+                side: queue
+                for side, queue in route.queues.items()
+                if STAND_IN_ARGUMENT not in queue.arguments or history.has_consumers(side, phase.now)
+            }
+            for side, queue in originals.items():
+                is_subscribed = bool(queue.exclusive or queue.consumers or len(route.queues) > 1)
+                has_bindings = any(views[side].bindings_to(ResourceKind.QUEUE, queue.name))
+                needs_stand_in = is_subscribed and has_bindings if is_private(queue) else queue.auto_delete
+                if needs_stand_in and not phase.is_ending:
+                    temporary[side].append(queue)
+            if not originals and not history.is_settling(phase.now):
+                for side, queue in route.queues.items():
+                    delete_stand_in(self.clusters[side], queue, if_empty=False)
+                route.queues.clear()
+        return temporary
+
+    def _choose_source(self, route: Route, phase: Phase) -> None:
+        history, old = route.history, route.queues["old"]
+        stand_ins = [side for side, queue in route.queues.items() if STAND_IN_ARGUMENT in queue.arguments]
+        if route.is_stream:
+            route.source = "old" if self.links["old"].copies_streams else None
+        elif len(stand_ins) == 1 and not history.has_consumers(stand_ins[0], phase.now):
+            route.source = None if history.is_settling(phase.now) else stand_ins[0]
+        else:
+            route.source = choose_source(
+                history, old, now=phase.now, started_at=phase.started_at, cutover_at=phase.cutover_at
+            )
+        if history.has_consumers("old", phase.now):
+            route.status = _("has consumers")
+        elif not route.source:
+            route.status = _("waiting for expiry") if expiry_wait_s(history, old) else _("no consumers")
+
+    def _check_shovels(
+        self,
+        routes: Mapping[str, Route],
+        views: Mapping[Side, VHostView],
+        behaviors: Mapping[Side, Mapping[tuple[str, str], QueueBehavior]],
+        now: float,
+    ) -> None:
+        """Report the errors of the shovels, and withdraw those that cannot recover."""
+        health = self.links["old"].shovel_cluster.health()
+        links = {link.name: link for link in (health.shovels if health else ()) if link.vhost == self.vhost}
+        for key, route in routes.items():
+            history, side = route.history, route.source
+            if side is None or history.shovel != side:
+                history.outage = []
+                continue
+            name = self._shovel(key, route, side).name
+            error = links[name].error if name in links and links[name].state != "running" else ""
+            route.status = error or _("moving")
+            is_connected = not error or links[name].state != "error"
+            history.outage = list(track_outage(history.outage, now, connected=is_connected))
+            has_delivery_limit = behaviors[side][route.queues[side].key].settings.delivery_limit is not None
+            # A message that breaks each connection would be dropped after some more attempts.
+            if has_delivery_limit and history.outage and history.outage[0] > move_shovels.CONNECT_TIMEOUT_S:
+                history.failure, route.source = self.links[side].describe_connection_failure(), None
+            # The exchange was deleted with its queue, which a client has declared again.
+            elif (
+                not self.links[side].runs_in_destination and name not in views[OPPOSITE[side]].move_exchanges
+            ):
+                route.source = None
+
+    def _update_shovels(
+        self,
+        routes: Mapping[str, Route],
+        started: set[str],
+        behaviors: Mapping[Side, Mapping[tuple[str, str], QueueBehavior]],
+    ) -> None:
+        """Stop and start shovels. If there are too many, an idle one makes room for a queue with messages."""
+        wanted = sorted(
+            ((key, route, route.source) for key, route in routes.items() if route.source),
+            key=lambda item: (not item[1].is_stream, not item[1].has_messages, not item[1].history.shovel),
+        )
+        wanted = wanted[: MAX_SHOVELS + sum(route.is_stream for _key, route, _side in wanted)]
+        names = {self._shovel(*item).name for item in wanted}
+        for link in self.links.values() if started - names else ():
+            link.stop_shovels(keep=names)
+        deadline, opened = time.monotonic() + START_TIMEOUT_S, set()
+        for key, route, side in wanted:
+            # A shovel in the other direction has only just been stopped, and must settle first.
+            if route.history.shovel or time.monotonic() > deadline:
+                continue
+            if side not in opened:
+                self.links[side].open()
+                opened.add(side)
+            source, shovel = route.queues[side], self._shovel(key, route, side)
+            try:
+                if route.is_stream:
+                    shovel.open_stream()
+                else:
+                    shovel.open(behaviors[side][source.key].settings.delivery_limit, route.max_messages)
+            except TemporarilyUnavailable:
+                raise
+            except (NotFound, RequestRejected) as error:
+                route.status = str(error)
+                route.history.stopped_at = time.time()  # This delays the next attempt.
+                continue
+            route.history.shovel, route.status = side, _("moving")
+            if side == "old" and is_drained_by_migration(source) and not route.history.was_used:
+                counts = {"backlog": source.ready or 0, "destination": baseline_of(route.queues["new"])}
+                route.history.baseline = route.history.baseline or counts
+
+    def _measure(self, routes: Mapping[str, Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
+        rows, link = [], self.links["old"]
+        self.remaining = self.consumers = self.activity = 0
+        copies = {key for key, route in routes.items() if route.is_stream and route.source}
+        caught_up = link.caught_up() if copies else frozenset()
+        self.has_shovels = any(route.history.shovel for key, route in routes.items() if key not in copies)
+        for key, route in routes.items():
+            history, old = route.history, route.queues.get("old")
+            left: int | None = 0
+            if key in copies and self._shovel(key, route, "old").name not in caught_up:
+                left, route.status = None, route.status or _("moving")
+            elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
+                left, history.backlog = old.messages, max(history.backlog, old.messages or 0)
+                self.consumers += history.has_consumers("old", phase.now)
+                self.activity += sum(old.counts.values())
+            problem = history.failure or self.mirror.errors.get(route.name, "")
+            if not history.failure:
+                self.remaining += 1 if left is None else left  # A count that is unknown is not zero.
+            is_obstacle = phase.cutover_at and history.has_consumers("old", phase.now)
+            if left != 0 or problem or is_obstacle or (history.shovel and route.status != _("moving")):
+                rows.append((route.name, left, problem or route.status))
+        for name, count in count_delayed_messages(views["old"], self.vhost):
+            self.remaining += 1 if count is None else count
+            rows.append((name, count, _("waiting in the delayed exchange")))
+        names = {route.name for route in routes.values()}
+        rows += [(name, 0, error) for name, error in self.mirror.errors.items() if name not in names]
+        self.rows = [
+            {"vhost": self.vhost, "name": name, "left": left, "status": status} for name, left, status in rows
+        ]
+        self.unreachable = [name for view in views.values() for name in view.unreachable_queues()]
+
+
+def count_delayed_messages(view: VHostView, vhost: str) -> Iterator[tuple[str, int | None]]:
+    """Yield the name and the message count (None if unknown) of each delayed exchange that is not empty."""
+    for name, exchange in view.exchanges.items():
+        if exchange.type == DELAYED_EXCHANGE_TYPE:
+            count = view.cluster.messages().delayed_summary((vhost, name)).messages
+            if count != 0:
+                yield name, count

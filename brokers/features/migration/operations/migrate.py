@@ -1,0 +1,444 @@
+"""The migration of a virtual host while its applications move, and its rollback, which exchanges the sides."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any, ClassVar, Final, TypeVar
+
+from pydantic import Field
+
+from brokers import models
+from brokers.adapters.definition_items import definitions_of
+from brokers.adapters.errors import NotFound
+from brokers.adapters.interfaces.clients import Connection
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import PREFETCH, LinkKey
+from brokers.adapters.types import Queue
+from brokers.features.migration import direction
+from brokers.features.migration.bridge import Phase, VHostBridge, count_delayed_messages
+from brokers.features.migration.definitions import absent_items, sync_definitions
+from brokers.features.migration.links import describe_link_problems, linked_vhosts, transfer_links
+from brokers.features.migration.mirror import VHostView
+from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
+from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
+from brokers.features.migration.usage import is_drained_by_migration, list_clients
+from brokers.features.moves import shovels as move_shovels
+from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
+from brokers.features.moves.inspection import InspectionResult, alteration_risks
+from brokers.features.moves.planning import QueueClients
+from brokers.features.moves.shovels import MoveProgress, conflicting_move
+from brokers.framework.operations import worker
+from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.conservation import (
+    CountComparison,
+    MessageTransfer,
+    Transfer,
+    compare_destination_depth,
+)
+from brokers.framework.operations.parameters import Internal, Name, TransferParameters
+from brokers.framework.operations.risks import is_accepted
+from brokers.text import plurals
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_lazy, join_texts
+
+MAX_REPORTED_CLIENTS: Final = 50
+MAX_RESULT_QUEUES: Final = 1000
+LINK_SLICE_S: Final = 120.0
+"""Time for which a transfer of links stays in one process. Another process would start its waits again."""
+_LINK_CONNECTION: Final = re.compile(
+    r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"
+)
+
+
+class RollBackParameters(TransferParameters):
+    vhost: Name = Field(default="", description="Virtual host. Default: all whose migration was started.")
+    vhosts: Internal[list[str]] = Field(
+        default=[], description="The virtual host, and those that links connect with it."
+    )
+    rabbitmq: Internal[str] = Field(default="", description="Slug of the RabbitMQ cluster.")
+
+
+class MigrateParameters(RollBackParameters):
+    vhost: Name = Field(description="Virtual host. Those that links connect with it migrate too.")
+
+
+AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
+
+
+def list_application_clients(cluster: Cluster, vhosts: Sequence[str]) -> list[Connection]:
+    """Return the connections to ``vhosts``, except those of the console and of the cluster's own links."""
+
+    def is_own(client: Connection) -> bool:
+        if (match := _LINK_CONNECTION.match(client.name)) is None:
+            return client.product == "mqconsole"
+        component, name = ("shovel", match["shovel"]) if match["shovel"] else ("", match["upstream"])
+        keys = (LinkKey("shovel" if component else "federation-upstream", vhost, name) for vhost in vhosts)
+        return client.peer.startswith("<link.") or bool(name and any(map(cluster.shovels().find, keys)))
+
+    return [client for client in list_clients(cluster) if client.vhost in vhosts and not is_own(client)]
+
+
+def _format_printable(names: Iterable[str]) -> str:
+    """Join names that clients have chosen, which could otherwise contain terminal commands."""
+    return format_names(["".join(c if c.isprintable() else "?" for c in name) for name in sorted(set(names))])
+
+
+def _read_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
+    """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
+    queues = [queue for queue in cluster.snapshot().queues if queue.vhost in vhosts and not queue.mqtt_role]
+    return cluster.recount_all(list(filter(is_drained_by_migration, queues)))
+
+
+class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration]):
+    """Bridges virtual hosts until their clients have left the old side, then moves the links and the backlog."""
+
+    to_rabbitmq: ClassVar[bool]
+    runs_on_cluster = True
+    has_instructions = True
+    verify_timeout_s = (
+        10.0  # RabbitMQ's statistics show closed connections and stopped links for some seconds.
+    )
+
+    def target(self, params: AnyMigration) -> str:
+        return params.vhost or "the cluster"
+
+    def _rows(self, params: AnyMigration) -> tuple[models.Cluster, models.Cluster]:
+        """Return the old and the new side."""
+        rabbitmq, embedded = models.Cluster.objects.get(slug=params.rabbitmq), embedded_row()
+        return (embedded, rabbitmq) if self.to_rabbitmq else (rabbitmq, embedded)
+
+    def _plan(self, row: models.Cluster, params: AnyMigration, vhosts: Sequence[str]) -> Plan[AnyMigration]:
+        params, state = params.replace(vhosts=sorted(vhosts), rabbitmq=row.slug), MigrationState(row)
+        old_row, new_row = self._rows(params)
+        for vhost in vhosts:
+            refuse_if(conflicting_move(old_row, vhost) or conflicting_move(new_row, vhost))
+            if other := state.find_open(ROLL_BACK, vhost) or state.find_open(self.name, vhost):
+                text = _(
+                    "Operation %(number)s is in progress on virtual host %(vhost)s. Resume or cancel it."
+                )
+                refuse_if(text % {"number": other.pk, "vhost": vhost})
+        old = old_row.adapter()
+        snapshot, queues = old.snapshot().queues, _read_queues(old, vhosts)
+        views = [VHostView(old, vhost, snapshot) for vhost in vhosts]
+        clients = list_application_clients(old, vhosts)
+        values = {
+            "old": old_row.name,
+            "new": new_row.name,
+            "vhosts": format_names(params.vhosts),
+            "messages": plurals.messages(sum(queue.messages or 0 for queue in queues)),
+            "clients": _format_printable(map(_label, clients)) or _("none"),
+            "prefetch": PREFETCH,
+        }
+        lines = (
+            _("Virtual hosts: %(vhosts)s. %(old)s has %(messages)s and these clients: %(clients)s."),
+            _(
+                "Switch the applications to %(new)s, in any order. Shovels carry each queue's messages to the "
+                "side that has its consumers. To keep the order, switch consumers first, and publishers once the "
+                "queue is empty."
+            ),
+            _(
+                "When no client is left on %(old)s, the shovels, the federation links and the remaining messages "
+                "move to %(new)s."
+            ),
+            _("A broken connection can duplicate up to %(prefetch)s messages of each queue."),
+        )
+        risks = [
+            risk
+            for vhost in vhosts
+            for publishers in [old.shovels().lossy_publishers(vhost)]
+            for queue in queues
+            if publishers and queue.vhost == vhost
+            for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
+        ]
+        return Plan(
+            tuple(line % values for line in lines),
+            tuple(self._warnings(views, clients)),
+            {"vhosts": params.vhosts},
+            params,
+            risks=tuple(risks),
+        )
+
+    def _warnings(self, views: Sequence[VHostView], clients: Sequence[Connection]) -> Iterator[str]:
+        queues = [queue for view in views for queue in view.queues.values()]
+        streams = [queue.name for queue in queues if queue.type == "stream"]
+        findings = {
+            _(
+                "Replies do not cross between the sides to %s. Switch their clients together with the servers "
+                "that answer them."
+            ): ["amq.rabbitmq.reply-to", *(name for view in views for name in view.unreachable_queues())],
+            _(
+                "MQTT subscribers of the embedded cluster do not receive messages that are published to RabbitMQ. "
+                "Switch these clients together with their peers: %s."
+            ): [_label(client) for client in clients if "MQTT" in client.protocol],
+            _(
+                "These queues have an active consumer on each side, unless their consumers switch together: %s."
+            ): [queue.name for queue in queues if queue.arguments.get("x-single-active-consumer")],
+            _("The messages of these delay queues start their TTL again, and are therefore late: %s."): [
+                queue.name
+                for queue in queues
+                if queue.messages
+                and queue.is_delay_queue
+                and not direction.expiry_wait_s(direction.QueueHistory(), queue)
+            ],
+            _("Streams are not copied back. Messages that were published here stay here: %s.")
+            if self.to_rabbitmq
+            else _(
+                "Streams are copied to the embedded cluster only, with new offsets, so switch their consumers "
+                "before their publishers: %s."
+            ): streams,
+        }
+        return (text % _format_printable(names) for text, names in findings.items() if names)
+
+    def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
+        # Length limits are respected by the run, and the assessment reports differences in priorities.
+        old, new = (side.adapter() for side in self._rows(params))
+        targets = {queue.key: queue for queue in new.snapshot().queues}
+        sources = [queue for queue in _read_queues(old, params.vhosts) if queue.key in targets]
+        before = old.topology().behaviors(sources)
+        for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
+            emptied = replace(targets[key], messages=0, bytes=0)
+            if behavior.settings.max_length != 0:
+                yield Transfer(emptied, behavior, 1, 0, before[key], frozenset())
+
+    def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
+        params, cursor = job.params, dict(job.cursor)
+        old_row, new_row = self._rows(params)
+        old, new = old_row.adapter(), new_row.adapter()
+        if "started_at" not in cursor:
+            yield from self._take_over(job)
+            self._copy_definitions(old, new, params.vhosts)
+            cursor = {"started_at": time.time(), "bridges": {}}
+            yield Step(cursor, note=_("imported the definitions"))
+        bridges = [VHostBridge(old_row, new_row, name, cursor["bridges"].get(name)) for name in params.vhosts]
+        progress, links, links_until = MoveProgress(cursor), None, 0.0
+        with ExitStack() as connections:
+            for side in (side for bridge in bridges for side in bridge.clusters.values()):
+                connections.enter_context(side.batch())
+            while not progress.is_finished:
+                started_at, now = time.monotonic(), time.time()
+                clients = list_application_clients(old, params.vhosts)
+                unused_since = None if clients else cursor.get("unused_since") or now
+                # A single application that restarts must not start the cutover.
+                is_cutover = unused_since is not None and now >= unused_since + move_shovels.IDLE_PERIOD_S / 2
+                link_note, link_state = "", cursor.get("links", "waiting")
+                if link_state == "moving" or (link_state == "waiting" and is_cutover):
+                    if links is None:
+                        rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
+                        links = transfer_links(
+                            rabbitmq, embedded, params.vhosts, to_rabbitmq=self.to_rabbitmq
+                        )
+                        links_until = started_at + LINK_SLICE_S
+                    link_note = next(links, "")
+                    link_state = "moving" if link_note else "moved"
+                is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
+                phase = Phase(now, cursor["started_at"], unused_since if is_cutover else None, is_ending)
+                queues: dict[direction.Side, Sequence[Queue]] = {
+                    "old": old.snapshot().queues,
+                    "new": new.snapshot().queues,
+                }
+                for bridge in bridges:
+                    bridge.poll(queues, phase, accepts_loss=is_accepted("loss", params))
+                progress.observe(
+                    left=sum(bridge.remaining for bridge in bridges),
+                    consumers=sum(bridge.consumers for bridge in bridges) + (not is_ending),
+                    activity=sum(bridge.activity for bridge in bridges),
+                    has_shovels=any(bridge.has_shovels for bridge in bridges),
+                )
+                cursor |= {"unused_since": unused_since, "links": link_state, **_report(bridges, clients)}
+                step = progress.step(cursor, QueueClients(), is_connected=True)
+                cursor = dict(step.cursor)
+                note = _describe_progress(old_row.name, cursor, clients, link_note)
+                yield replace(
+                    step, note=note, is_uninterruptible=bool(link_note) and started_at < links_until
+                )
+                move_shovels.wait_for_next_poll(started_at)
+        for bridge in bridges:
+            bridge.close()
+        return self._build_result(params, bridges)
+
+    def _take_over(self, job: Job[AnyMigration]) -> Iterator[Step]:
+        """Cancel the earlier operations on the same virtual hosts, and wait until their shovels have stopped."""
+        earlier = models.Operation.objects.filter(
+            cluster__slug=job.params.rabbitmq, kind__in=(MIGRATE, ROLL_BACK), pk__lt=job.pk
+        )
+        for operation in earlier.filter(state__in=models.Operation.OPEN_STATES):
+            is_overlapping = not set(job.params.vhosts).isdisjoint(operation.params["vhosts"])
+            while is_overlapping and operation.state in models.Operation.OPEN_STATES:
+                worker.cancel(operation)
+                worker.run_slice(operation.pk)  # Its process may have died, and a command has no worker.
+                yield Step({}, note=_("waiting for operation %s to stop") % operation.pk)
+                move_shovels.wait_for_next_poll(time.monotonic())
+                operation.refresh_from_db()
+
+    def _copy_definitions(self, old: Cluster, new: Cluster, vhosts: Sequence[str]) -> None:
+        """Copy users and policies too. The progress shows rejected queues, and the finish any other omission."""
+        if not self.to_rabbitmq:
+            sync_definitions(old, new, vhosts)
+            return
+        # An import would turn a queue without a type into a quorum queue, which its clients cannot declare.
+        items = absent_items(old, new.content(), vhosts)
+        if items := [item for item in items if item.section not in ("queues", "bindings")]:
+            new.content().import_definitions(definitions_of(items))
+
+    def _build_result(self, params: AnyMigration, bridges: Sequence[VHostBridge]) -> dict[str, Any]:
+        histories = {
+            (bridge.vhost, key.removeprefix(":")): history
+            for bridge in bridges
+            for key, history in bridge.histories.items()
+        }
+        new_row = self._rows(params)[1]
+        rows = [
+            {
+                "vhost": queue.vhost,
+                "name": queue.name,
+                "backlog": history.backlog,
+                "messages": queue.messages,
+                "failure": history.failure,
+                "baseline": {} if history.was_used else history.baseline,
+            }
+            for queue in _read_queues(new_row.adapter(), params.vhosts)
+            if (history := histories.get(queue.key))
+            and (history.backlog or history.failure or queue.messages)
+        ]
+        rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
+        notices = [
+            notice
+            for bridge in bridges
+            if not self.to_rabbitmq
+            for notice in describe_incomplete_copies(
+                bridge.links["old"], [name for vhost, name in histories if vhost == bridge.vhost]
+            )
+        ]
+        return {
+            "vhosts": params.vhosts,
+            "cluster": new_row.name,
+            "queues": rows[:MAX_RESULT_QUEUES],
+            "notices": notices,
+        }
+
+    def halt(self, cluster: Cluster, job: Job[AnyMigration]) -> None:
+        bridges = [VHostBridge(*self._rows(job.params), vhost) for vhost in job.params.vhosts]
+        for bridge in bridges:  # The shovels must stop even if RabbitMQ is unreachable.
+            bridge.stop_shovels()
+        for bridge in bridges:
+            bridge.close()
+
+    def compare_counts(
+        self, cluster: Cluster, params: AnyMigration, result: Mapping[str, Any]
+    ) -> Iterable[CountComparison]:
+        new = self._rows(params)[1].adapter()
+        baselines = {
+            (row["vhost"], row["name"]): row["baseline"] for row in result["queues"] if not row["failure"]
+        }
+        queues = [queue for queue in _read_queues(new, params.vhosts) if baselines.get(queue.key)]
+        behaviors = new.topology().behaviors(queues)
+        for queue in queues:
+            baseline, behavior = baselines[queue.key], behaviors[queue.key]
+            transfer = Transfer(queue, behavior, baseline["backlog"], source=behavior)
+            can_expire = behavior.ttl is not None or queue.dead_letter_exchange is not None
+            yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=can_expire)
+
+    def other_problems(
+        self, cluster: Cluster, params: AnyMigration, result: Mapping[str, Any]
+    ) -> Iterable[str]:
+        old, new = (side.adapter() for side in self._rows(params))
+        for row in result["queues"]:
+            if row["failure"]:
+                values = {"queue": queue_name(row["vhost"], row["name"]), "reason": row["failure"]}
+                yield _("%(queue)s was not moved completely. %(reason)s") % values
+        names = [queue.name for queue in _read_queues(old, params.vhosts) if queue.messages != 0]
+        for vhost in params.vhosts:
+            names += [name for name, _count in count_delayed_messages(VHostView(old, vhost, ()), vhost)]
+        if names:
+            yield _("Messages remain in %s. Run the operation again.") % format_names(names)
+        rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
+        yield from describe_link_problems(rabbitmq, embedded, params.vhosts, to_rabbitmq=self.to_rabbitmq)
+
+    def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: cursor.get(name) for name in ("left", "links")}
+
+    def summary(self, result: Mapping[str, Any]) -> str:
+        text = _("%(cluster)s now serves these virtual hosts: %(vhosts)s.")
+        values = {"cluster": result["cluster"], "vhosts": format_names(result["vhosts"])}
+        return join_texts(" ", (text % values, *result["notices"]))
+
+
+def _label(client: Connection) -> str:
+    return f"{client.name or client.user} ({client.peer}, {client.protocol})"
+
+
+def _report(bridges: Sequence[VHostBridge], clients: Sequence[Connection]) -> dict[str, Any]:
+    """Return the cursor's state of the bridges, and the progress that the operation's page shows."""
+    rows = sorted((row for bridge in bridges for row in bridge.rows), key=lambda row: -(row["left"] or 0))
+    fields = ("name", "peer", "user", "protocol", "vhost")
+    return {
+        "bridges": {bridge.vhost: bridge.as_json() for bridge in bridges},
+        "queues": rows[:MAX_REPORTED_QUEUES],
+        "clients": [
+            {name: getattr(item, name) for name in fields} for item in clients[:MAX_REPORTED_CLIENTS]
+        ],
+        "unreachable": [name for bridge in bridges for name in bridge.unreachable][:MAX_REPORTED_QUEUES],
+    }
+
+
+def _describe_progress(old: str, cursor: Mapping[str, Any], clients: Sequence[Connection], links: str) -> str:
+    """Return the step's note. A command prints each new note, so it has no counts that change at every poll."""
+    by_status: dict[str, list[str]] = {}
+    for row in cursor["queues"]:
+        if row["status"] and not (clients and row["status"] in (_("moving"), _("has consumers"))):
+            by_status.setdefault(row["status"], []).append(row["name"])
+    parts = [f"{status}: {_format_printable(names)}" for status, names in sorted(by_status.items())]
+    if clients:
+        values = {"cluster": old, "clients": _format_printable(map(_label, clients))}
+        parts.insert(0, _("still connected to %(cluster)s: %(clients)s") % values)
+        if cursor["unreachable"]:
+            parts.append(
+                _("not reachable from the other side: %s") % _format_printable(cursor["unreachable"])
+            )
+    return join_texts("; ", [*parts, links] if links else parts) or _("checking that %s stays idle") % old
+
+
+class MigrateVHost(Migration[MigrateParameters]):
+    """Migrate a virtual host from RabbitMQ to the embedded cluster, while its applications move in any order."""
+
+    name = MIGRATE
+    title = gettext_lazy("Migrate virtual host")
+    parameter_model = MigrateParameters
+    to_rabbitmq = False
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: MigrateParameters
+    ) -> Plan[MigrateParameters]:
+        get_destination(row)
+        if params.vhost not in [vhost.name for vhost in cluster.administration().vhosts()]:
+            raise NotFound(_("Virtual host %s does not exist.") % params.vhost)
+        vhosts = linked_vhosts(cluster, params.vhost)
+        if unprepared := sorted(set(vhosts) - MigrationState(row).prepared):
+            refuse_if(_("Prepare the migration of these virtual hosts first: %s.") % format_names(unprepared))
+        return self._plan(row, params, vhosts)
+
+
+class RollBackMigration(Migration[RollBackParameters]):
+    """Move the messages and links of migrated virtual hosts back to RabbitMQ. This stops a running migration."""
+
+    name = ROLL_BACK
+    title = gettext_lazy("Roll back migration")
+    parameter_model = RollBackParameters
+    to_rabbitmq = True
+
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: RollBackParameters
+    ) -> Plan[RollBackParameters]:
+        get_destination(row)
+        started = set(MigrationState(row).latest) & {
+            vhost.name for vhost in cluster.administration().vhosts()
+        }
+        vhosts = started.intersection(linked_vhosts(cluster, params.vhost)) if params.vhost else started
+        refuse_if("" if vhosts else _("No migration was started, so there is nothing to roll back."))
+        return self._plan(row, params, sorted(vhosts))
