@@ -209,11 +209,12 @@ class Assessment:
             yield from _if_any("difference", "guest", text, {"guest"} & {item["name"] for item in new_users})
         if env.MQ_BROKER_SIGN_IN:
             text = _(
-                "These users have tags, so they can sign in to the console. To prevent that, remove the tags."
+                "These users will be able to sign in to the console. To prevent that, unset MQ_BROKER_SIGN_IN."
             )
-            yield from _if_any(
-                "difference", "sign-in", text, (item["name"] for item in new_users if item["tags"])
+            tagged = (
+                item["name"] for item in new_users if {"administrator", "monitoring"} & set(item["tags"])
             )
+            yield from _if_any("difference", "sign-in", text, tagged)
 
     def _definitions(self) -> Iterator[Finding]:
         omissions = self._omissions

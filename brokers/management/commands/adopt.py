@@ -251,8 +251,8 @@ def _format_list(items: Iterable[str], indent: str = "  ", marker: str = "- ") -
 
 
 def format_assessment(assessment: Assessment) -> str:
-    counts = ", ".join(f"{name} {count:,}" for name, count in assessment.counts.items())
-    lines = [f"RabbitMQ {assessment.version}: {counts}"]
+    counts = ", ".join(f"{name}: {count:,}" for name, count in assessment.counts.items())
+    lines = [f"RabbitMQ {assessment.version} ({counts})"]
     if assessment.unavailable_reason:
         lines.append("The embedded cluster is not running, so this compares RabbitMQ with its settings.")
     for level, heading in HEADINGS.items():

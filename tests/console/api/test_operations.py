@@ -52,6 +52,8 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "scan-disk": {"node": "node1"},
     "kill": {"node": "node1"},
     "move-vhost": {"vhost": "/", "to_cluster": "shop"},
+    "prepare-migration": {"vhosts": ["/"]},
+    "finish-migration": {},
     "convert-to-quorum": {"queues": [["/", "hello"]]},
     "keep-history": {**HELLO, "keep": False},
     "remove-node": {"node": "node1"},
