@@ -58,8 +58,8 @@ EXCHANGE_NOTES: Final = {
     "x-consistent-hash": _HASHING_NOTE,
     "x-modulus-hash": _HASHING_NOTE,
     "x-delayed-message": gettext_noop(
-        "Messages that wait in these delayed exchanges cannot be read or counted. Keep one client connected to "
-        "RabbitMQ until the longest delay has passed, so that the migration still forwards them."
+        "Messages that wait in these delayed exchanges cannot be read. Expect the migration to last until their "
+        "longest delay has passed."
     ),
     "x-message-deduplication": gettext_noop(
         "These exchanges start with an empty deduplication cache. Expect them to pass one repeat of a message."

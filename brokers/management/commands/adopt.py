@@ -22,6 +22,7 @@ from brokers.adapters.errors import ClusterError
 from brokers.environment import env
 from brokers.features.clusters.forms import unique_slug
 from brokers.features.migration.assessment import Assessment, Level
+from brokers.features.migration.links import linked_vhosts
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState, embedded_row
 from brokers.features.migration.usage import read_usage
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
@@ -185,6 +186,8 @@ class Command(BaseCommand):
 
     def _migrate(self) -> None:
         state = MigrationState(self._row)
+        if self._vhosts:
+            self._vhosts = linked_vhosts(self._row.adapter(), self._options["vhost"])
         vhosts = self._vhosts or list(read_usage(self._row.adapter()))
         if not state.prepared.issuperset(vhosts):
             if self._assess(embedded_row()).unavailable_reason:
