@@ -23,12 +23,14 @@ class Usage:
 
 
 def list_clients(rabbitmq: Cluster) -> list[Connection]:
-    """Return the connections of applications. RabbitMQ's own links use direct connections."""
-    return [
-        connection
-        for connection in all_rows(rabbitmq.clients().connections)
-        if not (connection.protocol.startswith("Direct") or connection.user.startswith(MOVE_PREFIX))
-    ]
+    """Return the connections of applications and partners."""
+    return [client for client in all_rows(rabbitmq.clients().connections) if not _is_internal(client)]
+
+
+def _is_internal(client: Connection) -> bool:
+    # RabbitMQ's own links use direct connections. A partner's link can have the console's product name.
+    is_console = client.product == "mqconsole" and not client.name.startswith(("Shovel ", "Federation link"))
+    return is_console or client.protocol.startswith("Direct") or client.user.startswith(MOVE_PREFIX)
 
 
 def is_drained_by_migration(queue: Queue) -> bool:
