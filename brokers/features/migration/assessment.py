@@ -58,8 +58,8 @@ EXCHANGE_NOTES: Final = {
     "x-consistent-hash": _HASHING_NOTE,
     "x-modulus-hash": _HASHING_NOTE,
     "x-delayed-message": gettext_noop(
-        "Messages that wait in these delayed exchanges cannot be read or counted. Keep one client connected to "
-        "RabbitMQ until the longest delay has passed, so that the migration still forwards them."
+        "Messages that wait in these delayed exchanges cannot be read. Expect the migration to last until their "
+        "longest delay has passed."
     ),
     "x-message-deduplication": gettext_noop(
         "These exchanges start with an empty deduplication cache. Expect them to pass one repeat of a message."
@@ -209,11 +209,12 @@ class Assessment:
             yield from _if_any("difference", "guest", text, {"guest"} & {item["name"] for item in new_users})
         if env.MQ_BROKER_SIGN_IN:
             text = _(
-                "These users have tags, so they can sign in to the console. To prevent that, remove the tags."
+                "These users will be able to sign in to the console. To prevent that, unset MQ_BROKER_SIGN_IN."
             )
-            yield from _if_any(
-                "difference", "sign-in", text, (item["name"] for item in new_users if item["tags"])
+            tagged = (
+                item["name"] for item in new_users if {"administrator", "monitoring"} & set(item["tags"])
             )
+            yield from _if_any("difference", "sign-in", text, tagged)
 
     def _definitions(self) -> Iterator[Finding]:
         omissions = self._omissions
