@@ -31,6 +31,8 @@ x-node-settings: &node-settings
   MQ_DEFAULT_USER: app
   MQ_DEFAULT_USER_TAGS: none
   MQ_DEFAULT_PASSWORD_FILE: /run/secrets/broker-password
+  # The broker from which definitions are imported may still run their shovels and federation links.
+  MQ_IMPORTED_LINKS: paused
   # With the console's store and key, the nodes write the continuous archive while the console is down.
   MQ_BACKUPS: /mnt/backups/backups
   MQ_BACKUP_KEY_FILE: /run/secrets/backup-key

@@ -169,6 +169,8 @@ class Files(Section):
     """File or directory with definitions to [import at startup](rabbitmq-conf.md#import-definitions-at-startup)"""
     MQ_DEFINITIONS_SKIP_IF_UNCHANGED = Variable(BOOLEAN, False)
     """Imports them only if they have changed"""
+    MQ_IMPORTED_LINKS = Variable(choice("paused", "running"), "paused")
+    """State of new [imported links](shovels.md#import-links). The container image's default is `running`."""
 
 
 class Tls(Section):

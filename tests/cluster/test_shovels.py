@@ -82,6 +82,7 @@ def test_kept_route_is_stored_but_not_followed(shovel: Shovel) -> None:
 def test_copy_of_a_stream_outlives_its_shovel_but_not_its_destination(shovel: Shovel) -> None:
     source, destination = shovel.source, shovel.destination
     source.declare({"x-queue-type": "stream"})
+    destination.declare()
     for numbers in (range(3), range(3, 5)):
         source.publish(numbers)
         shovel.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})

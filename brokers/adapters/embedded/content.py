@@ -22,6 +22,7 @@ from brokers.adapters.interfaces.content import (
 )
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
+from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.links.definitions import parse_link
 from brokers.embedded.engine.core.metadata import passwords
@@ -43,6 +44,7 @@ class EmbeddedContent(ControlCalls, Content):
     """Reads and writes definitions and queue contents through the control API."""
 
     pauses_restored_links = True
+    converts_mqtt_sessions = True
 
     def __init__(self, call: Call) -> None:
         super().__init__(call)
@@ -52,6 +54,9 @@ class EmbeddedContent(ControlCalls, Content):
     def definitions(self) -> tuple[str, Definitions]:
         response = self._call(api.ExportDefinitions())
         return response["cluster"], response["definitions"]
+
+    def adapt_definitions(self, definitions: Definitions) -> Definitions:
+        return convert_sessions(definitions)
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
         for item in items:
@@ -73,7 +78,7 @@ class EmbeddedContent(ControlCalls, Content):
         return bool(item["durable"]) and not (item.section == "queues" and item["auto_delete"])
 
     def import_definitions(self, definitions: Definitions) -> list[Omission]:
-        rejected = []
+        rejected, definitions = [], self.adapt_definitions(definitions)
         for section in SECTIONS:
             rows = definitions.get(section, ())
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):

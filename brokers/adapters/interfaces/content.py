@@ -86,6 +86,8 @@ class Content(ABC):
     """True if the broker deduplicates a repeated ``write``. If False, a retry duplicates the messages."""
     pauses_restored_links: ClassVar[bool] = False
     """True if imported shovels and upstreams are paused. They can then wait for a user to enter a password."""
+    converts_mqtt_sessions: ClassVar[bool] = False
+    """True if an import turns RabbitMQ's queues of MQTT sessions into subscriptions, and creates no such queue."""
 
     @abstractmethod
     def definitions(self) -> tuple[str, Definitions]:

@@ -21,8 +21,10 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
 from brokers.adapters.listing import ALL
+from brokers.adapters.types import Queue
+from brokers.embedded.engine.control.rabbitmq_sessions import SESSION_QUEUE
 from brokers.features.moves.inspection import InspectedParameters
-from brokers.features.moves.planning import QueueClients
+from brokers.features.moves.planning import QueueClients, move_refusal
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Step
 from brokers.framework.operations.cluster_checks import unsupported_reason
 from brokers.framework.operations.parameters import Internal, Name, QueueParameters, VHostParameters
@@ -108,6 +110,15 @@ class ShovelBridge:
         if other is None:
             raise RequestRejected(_("Cluster %s is no longer managed by this console.") % params.to_cluster)
         return cls(source, other, params)
+
+    def refusal(self, queue: Queue) -> str:
+        """Return the reason why the messages of the source's ``queue`` cannot be moved, or ``""``."""
+        if SESSION_QUEUE.fullmatch(queue.name) and self.target.content().converts_mqtt_sessions:
+            return _(
+                "An MQTT session moves with its virtual host, but only its subscriptions do. Let the client "
+                "receive its messages first."
+            )
+        return move_refusal(queue, copies_streams=self.copies_streams)
 
     def addresses(self) -> tuple[str, ...]:
         """Return the AMQP addresses of the remote cluster."""

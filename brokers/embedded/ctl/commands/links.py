@@ -51,6 +51,14 @@ def restart_shovel(cli: Invocation) -> None:
     cli.change(api.RestartLink(vhost=cli.vhost, component=SHOVEL, name=cli.arguments[0]))
 
 
+@commands.add("resume_link", "[--vhost <vhost>] <component> <name>")
+def resume_link(cli: Invocation) -> None:
+    """Resume a paused link. The component is shovel or federation-upstream."""
+    component, name = cli.arguments
+    cli.announce(f"Resuming {component} {name} in vhost {cli.vhost}")
+    cli.change(api.PauseLink(vhost=cli.vhost, component=component, name=name, on=False))
+
+
 @commands.add("delete_shovel", "[--vhost <vhost>] <name>")
 def delete_shovel(cli: Invocation) -> None:
     """Delete a shovel."""

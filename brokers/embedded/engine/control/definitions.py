@@ -30,6 +30,8 @@ VHOST_LIMITS: Final = "vhost-limits"
 RABBITMQ_VHOST_LIMITS: Final = ("max-connections", "max-queues")
 """The vhost limits that are removed if an update omits them. RabbitMQ's tools always omit ``max-bytes``."""
 """The ``component`` values of the runtime parameters that define no link."""
+EXPORT_FIELDS: Final = ("rabbit_version", "rabbitmq_version")
+"""The top-level fields that show that a broker has exported a document."""
 UNDEFINED: Final = "undefined"
 """The queue type that some RabbitMQ releases export for a queue or a virtual host that has none."""
 NAME_FIELDS: Final = ("vhost", "component", "name", "user", "exchange", "source", "destination")

@@ -45,7 +45,7 @@ from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, Bin
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.arguments import STREAM
 from brokers.embedded.engine.links.client import Client
-from brokers.embedded.engine.links.link import Link, LinkSpec
+from brokers.embedded.engine.links.link import Link, LinkSpec, SourceInUse
 from brokers.embedded.engine.node.pacing import Pacer
 from brokers.patterns.regex import compile_stored
 
@@ -162,6 +162,8 @@ class FederatedExchangeLink(_FederationLink):
             definition.max_hops,
             {own_name, self.checkpoint.get("cluster_name", own_name)},
         )
+        if not self.checkpoint:
+            await self._refuse_source_in_use(source, name_queue(hop))
         await self.save_checkpoint(self.checkpoint or {"queue": name_queue(hop), "cluster_name": own_name})
         queue: str = self.checkpoint["queue"]
         upstream = UpstreamExchange(source.call, hop, definition, queue)
@@ -169,6 +171,16 @@ class FederatedExchangeLink(_FederationLink):
         await self._subscribe(source, queue, {})
         source.spawn(lambda: self._propagate_bindings(upstream))
         return queue
+
+    async def _refuse_source_in_use(self, source: Client, queue: str) -> None:
+        if await self.has_other_consumer(source, queue):
+            # Two upstreams can lead to the same broker. Their links then share the queue.
+            checkpoints = self.host.metadata.state.vhost(self.vhost).link_checkpoints
+            if all(checkpoint.get("queue") != queue for checkpoint in checkpoints.values()):
+                raise SourceInUse(
+                    f"another broker named {self.host.cluster_name!r} consumes from queue {queue!r}, and each "
+                    "would get only some messages; stop its link, or rename this cluster with set_cluster_name"
+                )
 
     async def _propagate_bindings(self, upstream: UpstreamExchange) -> None:
         metadata, exchange = self.host.metadata, self._hop.downstream.exchange

@@ -16,6 +16,7 @@ from typing import Any, Final
 from brokers.embedded.engine.control.link_documents import link_document, rabbitmq_state
 from brokers.embedded.engine.control.link_rows import LinkRow, LinkState
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.constants import Reply
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
@@ -44,6 +45,10 @@ _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
 _log = logging.getLogger(__name__)
+
+
+class SourceInUse(LinkError):
+    """Another broker may run the same link. A reconnect would take over its messages when that broker restarts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +173,15 @@ class Link(ABC):
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
 
+    async def has_other_consumer(self, source: Client, queue: str) -> bool:
+        """Return whether the source's ``queue`` is known to have a consumer. Call this before ``consume``."""
+        try:
+            return (await source.inspect_queue(queue)).consumer_count > 0
+        except AmqpError as error:
+            if error.code not in (Reply.NOT_FOUND, Reply.ACCESS_REFUSED):
+                raise
+            return False
+
     def can_raise_prefetch(self, prefetch: int) -> bool:
         """Return whether a lowered prefetch can be restored, because ``prefetch`` messages were delivered."""
         prefetch = min(prefetch or MAX_PREFETCH, MAX_PREFETCH)
@@ -288,6 +302,8 @@ class Link(ABC):
                 await serve(uri)
             except Exception as error:
                 self._errors[end] = f"{end} {uri}: {describe_error(error)}"
+                if isinstance(error, SourceInUse):
+                    self._clients[end].may_reconnect = False
             if (client := self._clients.get(end)) is not None:
                 client.abort()
                 if not client.may_reconnect:

@@ -44,7 +44,7 @@ from brokers.embedded.engine.core.queue_protocol.stream import CURSOR_ARGUMENT, 
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
 from brokers.embedded.engine.links.client import Client, LinkError, PermanentLinkError
 from brokers.embedded.engine.links.host import LinkHost
-from brokers.embedded.engine.links.link import Link, LinkSpec
+from brokers.embedded.engine.links.link import Link, LinkSpec, SourceInUse
 
 MAX_CHECKPOINTED_PREFETCH: Final = 1000
 CHECKPOINT_INTERVAL_S: Final = 1.0
@@ -91,6 +91,8 @@ class Shovel(Link):
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
       the checksum of a delivered message.
     - ``is_restored``: the shovel was created from a backup, and has not run since.
+    - ``is_imported``: the same for a definitions file. ``refused_revision`` is the parameter's revision at which
+      the source had another consumer.
     - ``remaining``: the number of messages left to move.
     - ``counted``: checksums of the counted messages whose acknowledgement may not have reached the source.
     - ``queue``, ``binding``: the shovel's own queue for ``src-exchange``, and its exchange and routing key.
@@ -157,6 +159,8 @@ class Shovel(Link):
             local.type == "stream" if local else await _is_remote_stream(source, queue)
         )
         self._is_checkpointed = self._is_stream or shovel.src_delete_after != "never"
+        if "is_imported" in self.checkpoint and not (source.is_mqconsole or self._is_stream):
+            await self._refuse_source_in_use(source)
         if self._copy_key:
             self._load_copy_checkpoint()
         await self._resume_from_checkpoint(source)
@@ -176,6 +180,16 @@ class Shovel(Link):
         if self._is_checkpointed:
             source.spawn(lambda: self._run_checkpoint_loop(source))
         return queue
+
+    async def _refuse_source_in_use(self, source: Client) -> None:
+        revision = self.spec.parameter.revision
+        is_restarted = self.checkpoint.get("refused_revision", revision) != revision
+        if not is_restarted and await self.has_other_consumer(source, self._queue):
+            await self._update_checkpoint(refused_revision=revision)
+            raise SourceInUse(
+                f"queue {self._queue!r} has a consumer, so another broker may still run this imported shovel; "
+                "stop it there, or make sure that the queue is meant to be shared"
+            )
 
     def _find_copy_group(self) -> int:
         return self.host.metadata.state.queue(self._copy_vhost, self.spec.direct_queue or "").group

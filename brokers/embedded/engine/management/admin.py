@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.links.admission import assign_imported_owner, 
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
-from brokers.embedded.engine.core.metadata.parameters import UPSTREAM_SET, Parameter
+from brokers.embedded.engine.core.metadata.parameters import SHOVEL, UPSTREAM_SET, Parameter
 from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password, verify_password
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.management.base import ManagementApi
@@ -160,6 +160,11 @@ class DefinitionsApi(Api, ABC):
         self._vhost(command.vhost)
         parameter = assign_imported_owner(self._state, admit(self._state, command), command.owner)
         is_paused = None if command.component == UPSTREAM_SET else command.is_restore or command.paused
+        is_new = (SHOVEL, command.name) not in self._state.vhost(command.vhost).parameters
+        if command.component == SHOVEL and is_new and not is_paused:
+            # The broker that this one replaces may still run the shovel, which its first connection checks.
+            key = f"{SHOVEL}:{command.name}"
+            await self._commit(commands.SetLinkCheckpoint(command.vhost, key, {"is_imported": True}))
         await self._commit(commands.SetParameter(parameter, is_paused))
 
     async def do_delete_parameter(self, command: api.DeleteParameter) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
@@ -38,6 +39,8 @@ CONFIRM_TIMEOUT_S = 15.0
 POLL_INTERVAL_S = 0.002
 """Interval between checks of whether a batch is committed."""
 
+_log = logging.getLogger(__name__)
+
 
 class BackupApi(ManagementApi):
     """Exports and imports definitions and messages."""
@@ -57,7 +60,10 @@ class BackupApi(ManagementApi):
         return add_pauses(definitions, self._state, self._queues, self._view)
 
     async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
-        return await import_definitions(self._state, self._calls.call, command)
+        result = await import_definitions(self._state, self._calls.call, command)
+        for notice in result["notices"]:
+            _log.warning("import of definitions: %r", notice)
+        return result
 
     async def do_backup_delayed(self, command: api.BackupDelayed) -> list[DelayedExchange]:
         live = set(self._directory.live_nodes())

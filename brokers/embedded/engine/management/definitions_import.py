@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import starmap
 from typing import Final
 
 from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.definitions import (
+    EXPORT_FIELDS,
+    GLOBAL_PARAMETERS,
     OPERATOR_POLICY,
     RABBITMQ_VHOST_LIMITS,
     SECTIONS,
     VHOST_LIMITS,
+    Definitions,
     Item,
     is_section,
     items_of,
@@ -22,22 +25,80 @@ from brokers.embedded.engine.control.definitions import (
 )
 from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD
 from brokers.embedded.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
+from brokers.embedded.engine.control.rabbitmq_sessions import SessionConverter, is_superseded, match_session
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
+from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, UPSTREAM
 from brokers.embedded.engine.core.metadata.passwords import has_wrong_length, stored_hash
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.embedded.engine.management.definitions import export_complete, has_topology
 from brokers.embedded.engine.node.pacing import Pacer
+from brokers.environment import env
 
 TOPOLOGY_SECTIONS: Final = ("exchanges", "queues", "bindings")
 """The sections whose existing items are never overwritten, as in RabbitMQ."""
 SUBSCRIPTION_BATCH_SIZE: Final = 64
+MAX_NAMED_ITEMS: Final = 20
+_PAUSED_LINKS: Final = (
+    "new shovels and federation upstreams are imported paused, because the broker that exported them may still run "
+    "them: {}. Start each with 'mqconsole ctl resume_link' when its consumers have moved, or import with "
+    "MQ_IMPORTED_LINKS=running"
+)
+_RUNNING_LINKS: Final = (
+    "new shovels and federation upstreams start at once: {}. If the broker that exported them still runs, import "
+    "with MQ_IMPORTED_LINKS=paused"
+)
+_SKIPPED_NAME: Final = (
+    "the cluster name {} is not imported, because two brokers with one name share their federation queues"
+)
+_CONVERTED_SESSIONS: Final = (
+    "RabbitMQ's MQTT queues become persistent sessions, with their subscriptions but without messages: {}"
+)
+_SKIPPED_SESSIONS: Final = "these MQTT definitions belong to no persistent subscription, and are skipped: {}"
 
 _log = logging.getLogger(__name__)
 
 MethodCall = tuple[str, Row]
 """A control API method and its parameters."""
+
+
+class _Takeover:
+    """Adapts the items that would do harm if they were imported as another broker has exported them."""
+
+    def __init__(self, state: MetadataState, definitions: Definitions) -> None:
+        self._state, self._sessions = state, SessionConverter(definitions)
+        self._is_export = any(field in definitions for field in EXPORT_FIELDS)
+        self._pauses_links = self._is_export and env.MQ_IMPORTED_LINKS == "paused"
+        self._labels: defaultdict[str, list[str]] = defaultdict(list)
+        """The items that each notice is about."""
+
+    def adapt(self, item: Item) -> Item | None:
+        """Return the item to import in place of ``item``, or None to skip it."""
+        if item.is_link and self._is_export and item["paused"] is None and not self._has_link(item):
+            self._labels[_PAUSED_LINKS if self._pauses_links else _RUNNING_LINKS].append(item.label)
+            return Item(item.section, {**item.row, "paused": True}) if self._pauses_links else item
+        is_name = item.section == GLOBAL_PARAMETERS and item["name"] == "cluster_name"
+        if is_name and self._pauses_links and self._would_rename_federation_queues(item["value"]):
+            self._labels[_SKIPPED_NAME].append(repr(item["value"]))
+            return None
+        if (converted := self._sessions.convert(item)) is None:
+            self._labels[_SKIPPED_SESSIONS].append(item.label)
+        elif item.section == "queues" and match_session(item):
+            self._labels[_CONVERTED_SESSIONS].append(item.label)
+        return None if converted is None or is_superseded(self._state, converted) else converted
+
+    def _has_link(self, item: Item) -> bool:
+        vhost = self._state.vhosts.get(str(item["vhost"]))
+        return vhost is not None and (item["component"], str(item["name"])) in vhost.parameters
+
+    def _would_rename_federation_queues(self, cluster_name: object) -> bool:
+        has_upstream = any(parameter.component == UPSTREAM for parameter in self._state.parameters())
+        return has_upstream and cluster_name != self._state.cluster_name("")
+
+    def describe(self) -> Iterator[str]:
+        for notice, labels in self._labels.items():
+            more = [f"{len(labels) - MAX_NAMED_ITEMS} more"] if len(labels) > MAX_NAMED_ITEMS else []
+            yield notice.format(", ".join([*labels[:MAX_NAMED_ITEMS], *more]))
 
 
 async def import_definitions(
@@ -66,18 +127,22 @@ async def import_definitions(
             created[item.section] += 1
 
     for section in SECTIONS:
-        rows = definitions.get(section, [])
-        if not is_section(rows):
+        if not is_section(definitions.get(section, [])):
             raise bad_params(f"definitions: {section!r} must be a list of objects")
+    takeover = _Takeover(state, definitions)
+    for section in SECTIONS:
+        rows = definitions.get(section, [])
         is_topology = section in TOPOLOGY_SECTIONS
         existing = set()
         if rows and not overwrite and not is_topology:
-            for item in items_of(await export_complete(state, [section])):
-                existing.add(item)
+            for present in items_of(await export_complete(state, [section])):
+                existing.add(present)
                 await pacer.pace()
         for index, row in enumerate(rows):
             await pacer.pace()
-            item = Item(section, row)
+            if (item := takeover.adapt(Item(section, row))) is None:
+                unchanged[section] += 1
+                continue
             exists = has_topology(state, item) if is_topology else item in existing
             if exists or (item.is_reserved if overwrite else item.is_cluster_identity):
                 unchanged[section] += 1
@@ -90,7 +155,13 @@ async def import_definitions(
     for start in range(0, len(subscriptions), SUBSCRIPTION_BATCH_SIZE):
         await asyncio.gather(*starmap(create, subscriptions[start : start + SUBSCRIPTION_BATCH_SIZE]))
     conflicts = [f"{section}: {reason}" for section, _index, reason in rejected]
-    return {"created": created, "kept": unchanged, "conflicts": conflicts, "rejected": rejected}
+    return {
+        "created": created,
+        "kept": unchanged,
+        "conflicts": conflicts,
+        "rejected": rejected,
+        "notices": list(takeover.describe()),
+    }
 
 
 def _method_calls(item: Item, *, is_restore: bool = False) -> Iterator[MethodCall]:

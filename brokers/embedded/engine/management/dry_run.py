@@ -41,6 +41,7 @@ class DryRun(DefinitionsApi):
         self._has_other_definitions = has_other_definitions
         self._handlers = self.methods
         self.missing: list[str] = []
+        self.notices: list[str] = []
 
     async def call(self, method: str, params: Params) -> object:
         """Execute a control API method. Raise ControlError as a node would."""
@@ -56,7 +57,9 @@ class DryRun(DefinitionsApi):
             return {}
 
     async def do_import_definitions(self, command: api.ImportDefinitions) -> api.Imported:
-        return await import_definitions(self._state, self.call, command)
+        result = await import_definitions(self._state, self.call, command)
+        self.notices += result["notices"]
+        return result
 
     async def do_restore_pause(self, command: api.RestorePause) -> Row:
         """Validate the pause. It is not part of the metadata, so there is nothing to change."""
@@ -104,5 +107,7 @@ async def check_definitions(documents: dict[Path, dict[str, Any]], warn: Warn, *
     dry_run = DryRun(bootstrap, env.MQ_DEFAULT_QUEUE_TYPE, has_other_definitions=has_cluster)
     for path, document in documents.items():
         await import_document(dry_run.call, path, document, warn)
+    for notice in dry_run.notices:
+        warn(notice)
     for reason in dict.fromkeys(dry_run.missing):
         warn(f"the definitions refer to an object that must already exist in the cluster: {reason}")

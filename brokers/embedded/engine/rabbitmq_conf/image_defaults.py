@@ -32,7 +32,8 @@ def add_default_entries(entries: Mapping[str, Entry], env: Environment) -> dict[
 def default_variables(env: Environment, derived: Mapping[str, str]) -> dict[str, str]:
     """Return the defaults of the variables that neither ``env`` nor the files (``derived``) have set."""
     configured = {**{name: value for name, value in env.values.items() if value}, **derived}
-    defaults = {"MQ_LOG_CONSOLE": "yes"}
+    # A deployment that has only changed its image has no other broker that could run its links.
+    defaults = {"MQ_LOG_CONSOLE": "yes", "MQ_IMPORTED_LINKS": "running"}
     # In RabbitMQ these listeners are independent of AMQP's. With the broker's own variables, they follow it.
     if not env.text("MQ_AMQP_PORT"):
         defaults |= {"MQ_MANAGEMENT_PORT": "15672", "MQ_PROMETHEUS_PORT": "15692"}

@@ -11,6 +11,7 @@ from urllib.parse import quote
 from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import (
+    EXPORT_FIELDS,
     GLOBAL_PARAMETERS,
     NAME_FIELDS,
     SECTIONS,
@@ -20,6 +21,7 @@ from brokers.embedded.engine.control.definitions import (
     items_of,
     without_link_resources,
 )
+from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import Document
 from brokers.embedded.http_api.messages import MAX_JSON_VALUES, NO_CONTENT, Request, Response
@@ -102,7 +104,7 @@ def export_vhost_definitions(request: Request, vhost: str) -> Response:
 @routes.add("POST", "all-configuration", "administrator", body="large")
 def import_definitions(request: Request) -> Response:
     """Import definitions from a JSON body, or from the field `file` of a multipart form."""
-    sections = _read_sections(request, SECTIONS)
+    sections, origin = _read_sections(request, SECTIONS)
     existing = {row.name for row in request.cluster.call(api.ListVhosts())}
     imported = {str(item.get("name")) for item in sections["vhosts"]}
     _check_vhosts(sections, existing | imported)
@@ -114,17 +116,17 @@ def import_definitions(request: Request) -> Response:
     # The importing user comes last, because a new password or tag ends the authority of this request.
     own_user = [item for item in sections["users"] if item.get("name") == request.user.name]
     sections["users"] = [item for item in sections["users"] if item.get("name") != request.user.name]
-    return _import_response(failures + _import(request, sections) + _import(request, {"users": own_user}))
+    return _import_response(
+        failures + _import(request, sections, origin) + _import(request, {"users": own_user})
+    )
 
 
 @routes.add("POST", "definitions/{vhost}", "administrator", body="large")
 def import_vhost_definitions(request: Request, vhost: str) -> Response:
     """Import parameters, policies, exchanges, queues and bindings into one virtual host."""
-    sections = {
-        section: [{**item, "vhost": vhost} for item in items]
-        for section, items in _read_sections(request, VHOST_SECTIONS).items()
-    }
-    return _import_response(_import(request, sections))
+    sections, origin = _read_sections(request, VHOST_SECTIONS)
+    sections = {section: [{**item, "vhost": vhost} for item in items] for section, items in sections.items()}
+    return _import_response(_import(request, sections, origin))
 
 
 def _export(request: Request, sections: Sequence[str]) -> Definitions:
@@ -143,7 +145,8 @@ def _download(request: Request, document: Document) -> Response:
     return Response({**_PRODUCT, **document}, headers=headers)
 
 
-def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Document]]:
+def _read_sections(request: Request, names: Iterable[str]) -> tuple[dict[str, list[Document]], Document]:
+    """Return the sections ``names`` of the uploaded document, and the fields that identify it as an export."""
     content_type = request.http.headers.get("content-type", "")
     if content_type.lower().startswith("multipart/form-data"):
         request = replace(
@@ -154,7 +157,7 @@ def _read_sections(request: Request, names: Iterable[str]) -> dict[str, list[Doc
     for name, items in sections.items():
         if not is_section(items):
             raise bad_request(f"The section {name!r} of the definitions must be a list of objects")
-    return sections
+    return sections, {field: str(document[field])[:50] for field in EXPORT_FIELDS if field in document}
 
 
 def _max_values(body: bytes) -> int:
@@ -185,13 +188,16 @@ def _check_vhosts(sections: Definitions, known_vhosts: set[str]) -> None:
             raise bad_request(f'Please create virtual host "{vhost}" prior to importing definitions.')
 
 
-def _import(request: Request, sections: Definitions) -> list[str]:
+def _import(request: Request, sections: Definitions, origin: Document | None = None) -> list[str]:
     """Import the sections in order, and return a description of each item that the node rejected."""
     failures = []
-    for section, items in sections.items():
+    # A batch of bindings does not show which of RabbitMQ's MQTT sessions are persistent.
+    for section, items in convert_sessions(sections).items():
         for first in range(0, len(items), IMPORT_BATCH_SIZE):
             batch = items[first : first + IMPORT_BATCH_SIZE]
-            result = request.change(api.ImportDefinitions(definitions={section: batch}, overwrite=True))
+            result = request.change(
+                api.ImportDefinitions(definitions={section: batch, **(origin or {})}, overwrite=True)
+            )
             failures += [
                 f"{_label(Item(section, batch[index]))}: {reason}" for _, index, reason in result["rejected"]
             ]

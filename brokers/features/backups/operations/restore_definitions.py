@@ -104,7 +104,9 @@ class DefinitionsToRestore:
         # Brokers neither export nor import the exchanges that every virtual host has.
         self._all = [
             renaming.item(item)
-            for item in items_of(saved)
+            for item in items_of(
+                content.adapt_definitions(saved) if content.converts_mqtt_sessions else saved
+            )
             if not (item.section == "exchanges" and item.is_reserved)
         ]
         wanted = destinations(saved, queues, renaming)

@@ -26,6 +26,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_m
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.adapters.types import Queue
+from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
@@ -218,7 +219,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         )
         resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
         link = ShovelBridge(cluster, other, resolved)
-        refuse_if(move_refusal(queue, copies_streams=link.copies_streams))
+        refuse_if(link.refusal(queue))
         if resolved.to_vhost not in [vhost.name for vhost in target_cluster.administration().vhosts()]:
             reason = _("%(cluster)s has no virtual host %(vhost)s. Create it first.")
             raise PreconditionFailed(reason % {"cluster": other.name, "vhost": resolved.to_vhost})
@@ -319,7 +320,7 @@ class MoveVHost(Move[MoveParameters]):
         resolved = resolved.replace(runs_in_destination=choose_shovel_cluster(row, other) is other)
         link = ShovelBridge(cluster, other, resolved)
         queues = _queues_to_define(cluster, vhost, link.target)
-        moving = [queue for queue in queues if not move_refusal(queue, copies_streams=link.copies_streams)]
+        moving = [queue for queue in queues if not link.refusal(queue)]
         if len(moving) > MAX_MOVED_QUEUES:
             reason = _(
                 "The virtual host has %(count)s queues, but at most %(maximum)s can be moved at once. Move "
@@ -368,7 +369,7 @@ class MoveVHost(Move[MoveParameters]):
             ),
         ]
         warnings = [
-            *_unmovable_warnings(queue for queue in queues if queue.name not in resolved.names),
+            *_unmovable_warnings(link, queues),
             *_conflict_warnings(different, other.name),
             *(_queue_type_warnings(moving, exported, present) if to_rabbitmq else ()),
             *(_ignored_policy_warnings(moving, adapted) if to_rabbitmq else ()),
@@ -443,8 +444,8 @@ class MoveVHost(Move[MoveParameters]):
         yield from super().other_problems(cluster, params, result)
         for definition in _missing_definitions(link, params):
             yield _("Missing at the destination: %s.") % definition
-        for queue in _queues(cluster, link.source_vhost):
-            if queue.name not in params.names and queue.messages and not move_refusal(queue):
+        for queue in _queues_to_define(cluster, link.source_vhost, link.target):
+            if queue.name not in params.names and queue.messages and not link.refusal(queue):
                 yield (
                     _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
                 )
@@ -473,9 +474,16 @@ def _missing_definitions(link: ShovelBridge, params: MoveParameters) -> list[str
 
 
 def _durable_items(definitions: Definitions) -> list[Item]:
-    """Return the definitions, excluding auto-delete or non-durable queues and exchanges and their bindings."""
+    """Return the definitions, excluding auto-delete or non-durable queues and exchanges and their bindings.
+
+    MQTT subscriptions are excluded too, because their clients replace them when they connect.
+    """
     declared = items_of(definitions, "queues", "exchanges")
-    transient = {item for item in declared if item["auto_delete"] or not item["durable"]}
+    transient = {
+        item
+        for item in declared
+        if item["auto_delete"] or not item["durable"] or is_session_queue(item["name"])
+    }
     return [item for item in items_of(definitions) if transient.isdisjoint([item, *item.ends])]
 
 
@@ -583,11 +591,11 @@ def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 
-def _unmovable_warnings(queues: Iterable[Queue]) -> Iterator[str]:
+def _unmovable_warnings(link: ShovelBridge, queues: Iterable[Queue]) -> Iterator[str]:
     """Yield warnings about the queues that cannot be moved, grouped by reason."""
     names_by_reason: dict[str, list[str]] = defaultdict(list)
     for queue in queues:
-        if reason := move_refusal(queue):
+        if reason := link.refusal(queue):
             names_by_reason[reason].append(queue.name)
     for reason, names in names_by_reason.items():
         yield _("The messages in %(names)s will not be moved. %(reason)s") % {

@@ -76,6 +76,8 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['{{ . }}']
             {{- end }}
+            - name: MQ_IMPORTED_LINKS
+              value: paused
             - name: MQ_DEFAULT_USER
               value: {{ .Values.auth.username | quote }}
             - name: MQ_DEFAULT_USER_TAGS

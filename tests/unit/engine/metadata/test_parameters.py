@@ -49,6 +49,19 @@ def store(site: Metadata, value: object, author: Author | None = ANN, component:
     return site.state.vhost("/").parameters[component, "link"]
 
 
+def test_only_an_administrator_of_an_upgraded_cluster_can_keep_routes(site: Metadata) -> None:
+    value, administrator = {**VALUE, "dest-keep-route": True}, ANN._replace(is_administrator=True)
+    site.state.format = 16
+    with pytest.raises(AmqpError, match="needs cluster format 17"):
+        store(site, {**VALUE, "dest-keep-route": False}, administrator)
+    site.state.format = 17
+    with pytest.raises(AmqpError, match="only an administrator"):
+        store(site, value)
+    with pytest.raises(AmqpError, match="needs a 'dest-exchange'"):
+        store(site, {**value, "dest-uri": REMOTE}, administrator)
+    assert store(site, value, administrator).value == value
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
+from brokers.embedded.engine.core.metadata.mqtt import Session
 from brokers.embedded.engine.management.dry_run import check_definitions
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run
 
@@ -50,6 +52,87 @@ def test_flags_of_an_exchange_may_be_strings(run: Run) -> None:
         assert [index for _, index, _ in result["rejected"]] == [1]
         exchange = broker.node.metadata.state.exchange("/", "e")
         assert (exchange.durable, exchange.auto_delete, exchange.internal) == (False, True, False)
+
+    run(scenario)
+
+
+SHOVEL = {"src-uri": "amqp://partner", "src-queue": "orders", "dest-uri": "amqp://", "dest-queue": "orders"}
+LINKS: dict[str, Any] = {
+    "parameters": [
+        {"vhost": "/", "component": "shovel", "name": "pull", "value": SHOVEL},
+        {"vhost": "/", "component": "federation-upstream", "name": "up", "value": {"uri": "amqp://partner"}},
+    ],
+    "global_parameters": [{"name": "cluster_name", "value": "production"}],
+}
+EXPORT = {"rabbit_version": "4.2.5", **LINKS}
+
+
+@pytest.mark.parametrize(
+    ("document", "setting", "is_paused"), [(EXPORT, "", True), (EXPORT, "running", False), (LINKS, "", False)]
+)
+def test_exported_links_wait_and_the_cluster_keeps_its_name(
+    run: Run, monkeypatch: pytest.MonkeyPatch, document: dict[str, Any], setting: str, is_paused: bool
+) -> None:
+    monkeypatch.setenv("MQ_IMPORTED_LINKS", setting)
+
+    async def scenario(broker: Broker) -> None:
+        await broker.call("import_definitions", definitions=document, overwrite=True)
+        state = broker.node.metadata.state
+        assert [link.is_paused for link in state.parameters()] == [is_paused] * 2
+        assert state.cluster_name("own") == ("own" if is_paused else "production")
+
+    run(scenario)
+
+
+def test_a_resumed_link_survives_the_next_import(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        await broker.call("import_definitions", definitions=EXPORT, overwrite=True)
+        await broker.call("pause_link", component="shovel", name="pull", on=False)
+        await broker.call("import_definitions", definitions=EXPORT, overwrite=True)
+        assert [link.is_paused for link in broker.node.metadata.state.parameters()] == [False, True]
+
+    run(scenario)
+
+
+def test_check_reports_paused_links_and_the_skipped_name() -> None:
+    links, name = check(EXPORT, has_cluster=False)
+    assert "imported paused" in links
+    assert "shovel 'pull'" in links
+    assert "'production' is not imported" in name
+
+
+def export_session(name: str, key: str, *, auto_delete: bool = False, **arguments: object) -> dict[str, Any]:
+    queue = f"mqtt-subscription-{name}"
+    binding = {"source": "amq.topic", "destination": queue, "destination_type": "queue", "routing_key": key}
+    return {
+        "queues": [{"vhost": "/", "name": queue, "auto_delete": auto_delete}],
+        "bindings": [{"vhost": "/", **binding, "arguments": arguments}],
+    }
+
+
+@pytest.mark.parametrize("is_converted", [False, True])
+def test_mqtt_queues_of_rabbitmq_become_sessions(run: Run, is_converted: bool) -> None:
+    options: dict[str, Any] = {"x-mqtt-subscription-opts": {"qos": 1, "no-local": True, "id": 7}}
+    parts = [
+        export_session("tillqos1", "prices.*.v1/2", **options),
+        export_session("tillqos0", "news.#"),
+        export_session("oddqos1", "a.#.b"),
+        export_session("cleanqos1", "#", auto_delete=True),
+    ]
+    document = {section: [row for part in parts for row in part[section]] for section in parts[0]}
+
+    async def scenario(broker: Broker) -> None:
+        definitions = convert_sessions(document) if is_converted else document
+        result = await broker.call("import_definitions", definitions=definitions, overwrite=True)
+        vhost = broker.node.metadata.state.vhost("/")
+        assert not result["rejected"]
+        assert all(name.startswith("mqtt-sessions-") for name in vhost.queues)
+        assert list(vhost.mqtt.subscriptions) == ["till"]
+        subscriptions = {item[1:4] for item in vhost.mqtt.subscriptions["till"]}
+        assert subscriptions == {("prices/+/v1.2", 5, 7), ("news/#", 0, 0)}
+        vhost.mqtt.store("late", Session("late#12345678", "a connection", is_connected=True))
+        await broker.call("import_definitions", definitions=export_session("lateqos1", "#"), overwrite=True)
+        assert "late" not in vhost.mqtt.subscriptions
 
     run(scenario)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, TypedDict
+from typing import Annotated, Final, NotRequired, TypedDict
 
 from msgspec import Meta
 
@@ -24,6 +24,7 @@ from brokers.embedded.engine.control.archive_rows import (
     TopologySnapshot,
 )
 from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition
 
 MAX_CHUNK_BYTES: Final = 8 << 20
@@ -61,6 +62,8 @@ class Imported(TypedDict):
     kept: Mapping[str, int]
     conflicts: list[str]
     rejected: list[tuple[str, int, str]]
+    notices: NotRequired[Annotated[list[str], Since(17)]]
+    """Descriptions of the links and MQTT sessions that need the operator's attention. Older readers ignore them."""
 
 
 @declare("import_definitions", "write", timeout_s=_BULK_TIMEOUT_S, event=Event("imported", "definitions", ()))
@@ -68,7 +71,8 @@ class ImportDefinitions(Command[Imported]):
     """Create the missing definitions. Shovels and federation upstreams are paused, except with ``overwrite``.
 
     ``overwrite`` selects RabbitMQ's rules: it replaces existing items other than queues, exchanges and bindings,
-    and skips the items that only a broker can create.
+    and skips the items that only a broker can create. ``MQ_IMPORTED_LINKS`` then decides about the new links in a
+    broker's export. RabbitMQ's MQTT sessions are always converted.
     """
 
     definitions: Table

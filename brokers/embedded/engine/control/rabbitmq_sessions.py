@@ -1,0 +1,97 @@
+"""Converts RabbitMQ's MQTT sessions in a definitions document to the subscriptions that this broker stores.
+
+RabbitMQ has a queue for each client and QoS, with a binding for each subscription. No client would read such a
+queue here. Its bindings move to a session queue, and the session is adopted from them (``core.metadata.mqtt``).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from brokers.embedded.engine.control.definitions import Definitions, Item, Row, definitions_of, items_of
+from brokers.embedded.engine.core.metadata.mqtt import Subscription, create_session_id, get_client_id
+from brokers.embedded.engine.core.metadata.state import MetadataState
+from brokers.embedded.engine.core.mqtt.messages import NO_LOCAL, RETAIN_AS_PUBLISHED
+from brokers.embedded.engine.core.mqtt.topics import get_replicated_queue, is_session_queue
+from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
+
+SESSION_QUEUE: Final = re.compile(r"mqtt-subscription-(?P<client_id>.+)qos(?P<qos>[01])", re.DOTALL)
+_TOKEN: Final = "rabbitmq"  # noqa: S105  It is constant, so that a repeated import changes nothing.
+_KEY_TO_FILTER: Final = str.maketrans("./*", "/.+")
+
+
+def match_session(item: Item) -> re.Match[str] | None:
+    """Match ``SESSION_QUEUE`` against the name of a queue, or of the queue to which a binding leads."""
+    is_binding = item.section == "bindings" and item["destination_type"] == "queue"
+    name = item["destination"] if is_binding else item["name"] if item.section == "queues" else None
+    return SESSION_QUEUE.fullmatch(name) if isinstance(name, str) else None
+
+
+class SessionConverter:
+    """Converts the items of one document."""
+
+    def __init__(self, definitions: Definitions) -> None:
+        self._transient = {
+            queue
+            for queue in items_of(definitions, "queues")
+            if match_session(queue) and (queue["auto_delete"] or not queue["durable"])
+        }
+        """The queues of sessions that end with their connection. RabbitMQ 3.x exports them."""
+
+    def convert(self, item: Item) -> Item | None:
+        """Return the item to import in place of ``item``, or None if a session cannot have it."""
+        if (match := match_session(item)) is None:
+            return item
+        if not self._transient.isdisjoint([item, *item.ends]):
+            return None
+        vhost, queue = item["vhost"], get_replicated_queue(match["client_id"])
+        if item.section == "queues":
+            row = {"vhost": vhost, "name": queue, "durable": True, "auto_delete": False}
+            return Item("queues", row | {"arguments": {QUEUE_TYPE: "classic"}})
+        options, identifier = _read_options(item["arguments"])
+        binding = Subscription(
+            create_session_id(match["client_id"], _TOKEN, is_persistent=True),
+            str(item["routing_key"]).translate(_KEY_TO_FILTER),
+            int(match["qos"]) | options,
+            identifier,
+            str(item["source"]),
+            queue,
+        ).to_binding(str(vhost))
+        if Subscription.from_binding(binding) is None:
+            return None
+        changes = {"destination": queue, "routing_key": binding.routing_key, "arguments": binding.arguments}
+        return Item("bindings", {**item.row, **changes})
+
+
+def _read_options(arguments: object) -> tuple[int, int]:
+    """Return the options other than the QoS, and the identifier, of an MQTT 5 subscription."""
+    table = arguments.get("x-mqtt-subscription-opts") if isinstance(arguments, Mapping) else None
+    if not isinstance(table, Mapping):
+        return 0, 0
+    flags = {"no-local": NO_LOCAL, "retain-as-published": RETAIN_AS_PUBLISHED}
+    identifier = table.get("id")
+    options = sum(flag for name, flag in flags.items() if table.get(name))
+    return options, identifier if isinstance(identifier, int) else 0
+
+
+def convert_sessions(definitions: Definitions) -> dict[str, list[Row]]:
+    """Return ``definitions`` with RabbitMQ's persistent sessions converted, and without its other sessions."""
+    items, converter = items_of(definitions), SessionConverter(definitions)
+    converted = dict.fromkeys(converter.convert(item) for item in items if match_session(item))
+    return definitions_of(
+        [*(item for item in items if not match_session(item)), *filter(None, converted)], definitions
+    )
+
+
+def is_superseded(state: MetadataState, item: Item) -> bool:
+    """Return whether ``item`` is a converted subscription of a client that has since connected to this cluster."""
+    if item.section != "bindings" or not is_session_queue(str(item["destination"])):
+        return False
+    session_id = (
+        str(item["arguments"].get("x-mqtt-session")) if isinstance(item["arguments"], Mapping) else ""
+    )
+    vhost = state.vhosts.get(str(item["vhost"]))
+    session = vhost.mqtt.find(get_client_id(session_id)) if vhost and session_id.endswith(_TOKEN) else None
+    return session is not None and (bool(session.connection) or session.id != session_id)
