@@ -104,7 +104,7 @@ def test_links_change_sides_and_return(
     received: dict[str, set[int]] = {queue: set() for queue in QUEUES}
 
     def has_everything_arrived() -> bool:
-        for side_port in (port, nodes.config.nodes[0].amqp_port):
+        for side_port in (port, nodes.config.nodes[0].amqp):
             with connect(side_port, live) as connection:
                 channel = connection.channel()
                 for queue in QUEUES:
