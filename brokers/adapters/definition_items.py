@@ -17,6 +17,7 @@ from brokers.embedded.engine.control.definitions import for_backup as for_backup
 from brokers.embedded.engine.control.definitions import is_section as is_section
 from brokers.embedded.engine.control.definitions import items_of as items_of
 from brokers.embedded.engine.control.definitions import without_link_resources as without_link_resources
+from brokers.embedded.engine.control.rabbitmq_sessions import match_session as match_session
 from brokers.embedded.engine.core.links.uri import PASSWORD_MASK
 from brokers.embedded.engine.core.links.uri import mask_definitions as mask_definitions
 from brokers.text.translatable import gettext as _

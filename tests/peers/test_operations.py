@@ -37,6 +37,7 @@ from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.demo import shop, traffic
 from brokers.features.messages.operations import export
 from brokers.features.messages.uploads import store_upload
+from brokers.features.migration.operations.prepare import MigrationOperation
 from brokers.features.moves import shovels
 from brokers.features.retention.operations import retention_period
 from brokers.framework.operations import OPERATION_TYPES
@@ -833,8 +834,13 @@ def test_a_stream_fails_over(db: None, target_cluster: tuple[str, dict[str, Any]
 
 
 def test_each_operation_has_an_example() -> None:
-    """The operations that need a standby site or an MQTT listener are tested in tests/cluster."""
+    """The operations that need a standby site or an MQTT listener are tested in tests/cluster.
+
+    A migration includes every virtual host, so test_replace_rabbitmq.py runs its steps on a separate cluster.
+    """
     expected = {
-        name for name, kind in OPERATION_TYPES.items() if kind.required_capability not in ("standby", "mqtt")
+        name
+        for name, kind in OPERATION_TYPES.items()
+        if kind.required_capability not in ("standby", "mqtt") and not isinstance(kind, MigrationOperation)
     }
     assert {kind for kinds in EXAMPLES for kind in kinds} == expected

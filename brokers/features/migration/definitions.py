@@ -12,6 +12,7 @@ from brokers.adapters.definition_items import (
     compare,
     definitions_of,
     items_of,
+    match_session,
     without_link_resources,
 )
 from brokers.adapters.interfaces.cluster import Cluster
@@ -72,7 +73,8 @@ def sync_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | N
 def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:
     """Return the definitions that ``sync_definitions`` would have to create. Raises ``ClusterError``."""
     content = target.content()
-    absent = absent_items(source, content, vhosts)
+    # An import converts the queue of an MQTT session to subscriptions, which end with the session.
+    absent = [item for item in absent_items(source, content, vhosts) if not match_session(item)]
     transient = {
         item for item in absent if item.section in ("queues", "exchanges") and not content.exports(item)
     }

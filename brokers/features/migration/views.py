@@ -7,6 +7,7 @@ from typing import Any
 from django.http import QueryDict
 
 from brokers.features.migration.operations.finish import FinishMigration
+from brokers.features.migration.operations.migrate import MigrateVHost, RollBackMigration
 from brokers.features.migration.operations.prepare import PrepareMigration
 from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import read_usage
@@ -49,6 +50,14 @@ class PrepareView(StepView):
     kind = PrepareMigration()
     inputs = ("ignore_blockers",)
     has_live_preview = True
+
+
+class MigrateView(StepView):
+    kind = MigrateVHost()
+
+
+class RollBackView(StepView):
+    kind = RollBackMigration()
 
 
 class FinishView(StepView):

@@ -53,6 +53,8 @@ SAMPLE_PARAMS: Final[dict[str, dict[str, Any]]] = {
     "kill": {"node": "node1"},
     "move-vhost": {"vhost": "/", "to_cluster": "shop"},
     "prepare-migration": {"vhosts": ["/"]},
+    "migrate-vhost": {"vhost": "/"},
+    "roll-back-migration": {},
     "finish-migration": {},
     "convert-to-quorum": {"queues": [["/", "hello"]]},
     "keep-history": {**HELLO, "keep": False},

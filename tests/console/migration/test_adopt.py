@@ -22,7 +22,7 @@ from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.features.migration import assessment
 from brokers.features.migration.assessment import Assessment
-from brokers.features.migration.definitions import select_items
+from brokers.features.migration.definitions import missing_definitions, select_items
 from brokers.features.migration.operations.prepare import PrepareMigration
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState
 from brokers.framework.operations import runner
@@ -239,6 +239,12 @@ def test_temporary_and_internal_definitions_stay_behind(rabbit: Side) -> None:
     rabbit.define("queues", name="elsewhere", vhost="other")
     items = select_items(rabbit.stored.current_definitions, ["/"])
     assert [item["name"] or item["destination"] for item in items] == ["/", "orders", "orders"]
+
+
+def test_a_converted_mqtt_session_is_not_missing(rabbit: Side, embedded: Side) -> None:
+    for name in ("mqtt-subscription-lampqos1", "orders"):
+        rabbit.declare(name)
+    assert [item["name"] for item in missing_definitions(rabbit, embedded)] == ["orders"]
 
 
 def test_check_changes_nothing_and_reports_blockers(

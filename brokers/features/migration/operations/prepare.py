@@ -116,11 +116,12 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
     def verify_result(
         self, cluster: Cluster, params: PrepareParameters, result: Mapping[str, Any]
     ) -> Iterator[str]:
-        for item in missing_definitions(cluster, embedded_row().adapter(), params.selection):
-            reason = result["rejected"].get(item.label) or _(
-                "the migration of its virtual host will try again"
-            )
-            yield _("Not created: %(item)s: %(reason)s.") % {"item": item.label, "reason": reason.rstrip(".")}
+        missing = missing_definitions(cluster, embedded_row().adapter(), params.selection)
+        reasons = dict.fromkeys(
+            (item.label for item in missing), _("the migration of its virtual host will try again")
+        )
+        for label, reason in (reasons | result["rejected"]).items():
+            yield _("Not created: %(item)s: %(reason)s.") % {"item": label, "reason": reason.rstrip(".")}
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("Copied %s to the embedded cluster.") % plurals.definitions(result["copied"])
