@@ -248,7 +248,8 @@ def set_policy(kind: str, destination: VirtualHost, queue: str, scenario: Scenar
 
 def test_every_message_transfer_operation_is_covered() -> None:
     transfers = {name for name, kind in OPERATION_TYPES.items() if isinstance(kind, MessageTransfer)}
-    assert transfers == {kind for kind, _slug in CASES}
+    migrations = {"migrate-vhost", "roll-back-migration"}  # test_migration.py keeps a ledger for these.
+    assert transfers - migrations == {kind for kind, _slug in CASES}
 
 
 @ONE_RELEASE

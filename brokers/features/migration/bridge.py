@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
+from math import inf
 from typing import Any, Final
 
 from brokers import models
@@ -33,7 +34,13 @@ from brokers.features.migration.mirror import (
 from brokers.features.migration.usage import is_drained_by_migration
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.execution import START_TIMEOUT_S
-from brokers.features.moves.shovels import MoveParameters, QueueShovel, ShovelBridge, track_outage
+from brokers.features.moves.shovels import (
+    MoveParameters,
+    QueueShovel,
+    ShovelBridge,
+    reconnect_delay_s,
+    track_outage,
+)
 from brokers.framework.operations.conservation import baseline_of
 from brokers.text.translatable import gettext as _
 
@@ -252,11 +259,12 @@ class VHostBridge:
             name = self._shovel(key, route, side).name
             error = links[name].error if name in links and links[name].state != "running" else ""
             route.status = error or _("moving")
-            is_connected = not error or links[name].state != "error"
-            history.outage = list(track_outage(history.outage, now, connected=is_connected))
-            has_delivery_limit = behaviors[side][route.queues[side].key].settings.delivery_limit is not None
-            # A message that breaks each connection would be dropped after some more attempts.
-            if has_delivery_limit and history.outage and history.outage[0] > move_shovels.CONNECT_TIMEOUT_S:
+            is_source_down = error.startswith("source ") and links[name].state == "error"
+            history.outage = list(track_outage(history.outage, now, connected=not is_source_down))
+            limit = behaviors[side][route.queues[side].key].settings.delivery_limit
+            # A message that breaks each connection to its source would be dropped after some more attempts.
+            timeout_s = inf if limit is None else move_shovels.CONNECT_TIMEOUT_S + reconnect_delay_s(limit)
+            if history.outage and history.outage[0] > timeout_s:
                 history.failure, route.source = self.links[side].describe_connection_failure(), None
             # The exchange was deleted with its queue, which a client has declared again.
             elif (

@@ -115,9 +115,9 @@ def free_capacity(source: Queue, target: Queue, behavior: QueueBehavior) -> int 
     settings, backlog, capacities = behavior.settings, source.messages or 0, []
     if settings.max_length is not None:
         capacities.append(settings.max_length - (target.messages or 0))
-    if settings.max_bytes is not None and backlog:
-        if source.bytes is None or target.bytes is None:  # RabbitMQ reports sizes some seconds late.
-            capacities.append(int(not target.messages))
-        elif source.bytes:
-            capacities.append((settings.max_bytes - target.bytes) * backlog // source.bytes)
+    if settings.max_bytes is not None and target.messages:
+        # RabbitMQ reports sizes some seconds late, so the messages of one side may stand for those of both.
+        sizes = [queue.bytes / queue.messages for queue in (source, target) if queue.bytes and queue.messages]
+        if sizes:
+            capacities.append(int((settings.max_bytes - sizes[-1] * target.messages) / sizes[0]))
     return max(0, min(capacities)) if capacities and min(capacities) < backlog else None

@@ -21,8 +21,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX, Binding, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
-from brokers.adapters.types import Queue
-from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE
+from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
 from brokers.features.migration.direction import OPPOSITE, Side
 from brokers.features.migration.usage import MQTT_SESSION_PREFIX

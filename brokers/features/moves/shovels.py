@@ -222,6 +222,10 @@ def wait_for_next_poll(started_at: float) -> None:
     time.sleep(max(POLL_INTERVAL_S, POLL_BACKOFF_FACTOR * (time.monotonic() - started_at)))
 
 
+def reconnect_delay_s(delivery_limit: int) -> int:
+    return ceil(RECONNECT_DELAY_FACTOR * CONNECT_TIMEOUT_S / max(1, delivery_limit))
+
+
 class QueueShovel:
     """The shovel of one queue. In the embedded cluster, its messages arrive with their exchange and routing key.
 
@@ -241,10 +245,7 @@ class QueueShovel:
         link, route = self._link, replace(self._prepare_route(), max_messages=max_messages)
         # Each broken connection counts as a delivery of every message in flight.
         if delivery_limit is not None:
-            route = replace(
-                route,
-                reconnect_delay_s=ceil(RECONNECT_DELAY_FACTOR * CONNECT_TIMEOUT_S / max(1, delivery_limit)),
-            )
+            route = replace(route, reconnect_delay_s=reconnect_delay_s(delivery_limit))
         link.shovel_cluster.shovels().start(link.shovel_vhost, self.name, route)
 
     def open_stream(self) -> None:

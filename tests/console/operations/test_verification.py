@@ -128,6 +128,7 @@ def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Risk]
 def test_operations_that_carry_messages_share_the_checks() -> None:
     transfer_types = {name for name, kind in OPERATION_TYPES.items() if isinstance(kind, MessageTransfer)}
     assert transfer_types >= {"move-queue", "move-vhost", "redrive", "replay", "restore", "convert-to-quorum"}
+    assert transfer_types >= {"migrate-vhost", "roll-back-migration"}
     assert all(
         "accept_risks" in OPERATION_TYPES[name].parameter_model.public_fields() for name in transfer_types
     )

@@ -1,0 +1,135 @@
+"""The rules that choose the direction of a queue's shovel during a migration."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import pytest
+
+from brokers.adapters.queue_behavior import behavior_of
+from brokers.adapters.types import Queue
+from brokers.features.migration.direction import (
+    POLLER_TIMEOUT_S,
+    SETTLE_PERIOD_S,
+    UNKNOWN_EXPIRY_WAIT_S,
+    UNUSED_PERIOD_S,
+    QueueHistory,
+    Side,
+    choose_source,
+    free_capacity,
+)
+
+START: Final = 1_000_000.0
+
+
+def queue(**fields: Any) -> Queue:
+    return Queue("/", "orders", **fields)
+
+
+class Poller:
+    """Polls one queue, whose old side is RabbitMQ and has a backlog."""
+
+    def __init__(self, **old_fields: Any) -> None:
+        self.history, self.now, self._old_fields = QueueHistory(), START, old_fields
+        self.shovel: Side | None = None
+        self.cutover_at: float | None = None
+
+    def poll(
+        self, old: int = 0, new: int = 0, after: float = 1, gets: int = 0, delivered: int = 0
+    ) -> Side | None:
+        """Return the source after a poll that counts ``old`` and ``new`` consumers, including any shovel."""
+        self.now += after
+        queues: dict[Side, Queue] = {
+            "old": queue(consumers=old, messages=10, gets=gets, **self._old_fields),
+            "new": queue(consumers=new, counts={"delivered": delivered}),
+        }
+        self.history.observe(queues, self.shovel, self.now)
+        return choose_source(
+            self.history, queues["old"], now=self.now, started_at=START, cutover_at=self.cutover_at
+        )
+
+
+@pytest.mark.parametrize(("old", "new", "source"), [(1, 0, "new"), (0, 1, "old"), (1, 1, None), (0, 0, None)])
+def test_messages_flow_to_the_consumers(old: int, new: int, source: Side | None) -> None:
+    assert Poller().poll(old, new) == source
+
+
+def test_a_shovel_is_not_a_consumer() -> None:
+    poller = Poller()
+    poller.shovel = "old"
+    assert poller.poll(old=1, new=1) == "old"
+    assert poller.poll(old=2, new=1) is None
+
+
+def test_a_stopped_shovel_neither_attracts_messages_nor_overlaps_its_successor() -> None:
+    poller = Poller()
+    poller.shovel = "old"
+    poller.poll(old=1, new=1)
+    poller.shovel = None
+    assert poller.poll(old=1) is None
+    assert "old" not in poller.history.consumed_at
+    assert poller.poll(old=1, after=SETTLE_PERIOD_S) == "new"
+
+
+def test_a_consumer_that_restarts_keeps_its_backlog() -> None:
+    poller = Poller()
+    poller.poll(old=1, after=2 * UNUSED_PERIOD_S)
+    assert poller.poll(after=UNUSED_PERIOD_S - 1) is None
+    assert poller.poll() == "old"
+
+
+def test_the_cutover_moves_a_backlog_at_once() -> None:
+    poller = Poller()
+    poller.cutover_at = START
+    assert poller.poll() == "old"
+
+
+def test_a_client_that_polls_rabbitmq_is_a_consumer() -> None:
+    poller = Poller()
+    assert poller.poll(gets=1, after=2 * UNUSED_PERIOD_S) == "new"
+    assert poller.poll(gets=1, after=POLLER_TIMEOUT_S) is None
+
+
+def test_deliveries_show_a_polling_client_only_without_another_explanation() -> None:
+    poller = Poller()
+    poller.poll(new=1)
+    assert poller.poll(delivered=5) is None, "the consumer has just left"
+    assert poller.poll(delivered=6, after=SETTLE_PERIOD_S) == "old"
+    poller = Poller()
+    poller.shovel = "new"
+    assert poller.poll(old=1, delivered=5) == "new"
+
+
+@pytest.mark.parametrize(("ttl_ms", "wait_s"), [(400_000, 400), (None, UNKNOWN_EXPIRY_WAIT_S)])
+def test_messages_of_a_delay_queue_expire_where_they_are(ttl_ms: int | None, wait_s: float) -> None:
+    poller = Poller(message_ttl=ttl_ms, dead_letter_exchange="")
+    assert poller.poll(after=2 * UNUSED_PERIOD_S) is None
+    poller.cutover_at = poller.now
+    assert poller.poll(after=wait_s - 1) is None
+    assert poller.poll() == "old"
+
+
+def test_a_long_delay_does_not_hold_up_the_end() -> None:
+    poller = Poller(message_ttl=86_400_000, dead_letter_exchange="")
+    poller.cutover_at = START
+    assert poller.poll() == "old"
+
+
+@pytest.mark.parametrize(
+    ("policy", "target", "capacity"),
+    [
+        ({}, {"messages": 95}, None),
+        ({"max-length": 100}, {"messages": 90}, None),
+        ({"max-length": 100}, {"messages": 95}, 5),
+        ({"max-length": 100, "overflow": "reject-publish"}, {"messages": 120}, 0),
+        ({"max-length-bytes": 1000}, {"messages": 1, "bytes": 900}, None),
+        ({"max-length-bytes": 1000}, {"messages": 1, "bytes": 970}, 3),
+        ({"max-length-bytes": 1000}, {"messages": 96, "bytes": None}, 4),
+        ({"max-length-bytes": 1000}, {"messages": 1, "bytes": None}, None),
+    ],
+)
+def test_a_shovel_does_not_overfill_a_queue(
+    policy: dict[str, Any], target: dict[str, Any], capacity: int | None
+) -> None:
+    source = queue(messages=10, bytes=100)
+    assert free_capacity(source, queue(**target), behavior_of(source, policy)) == capacity
