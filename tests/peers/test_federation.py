@@ -206,6 +206,21 @@ def test_headers_exchange(pair: Pair, mode: str) -> None:
 
 
 @our_downstream
+def test_new_link_does_not_share_the_queue_of_a_broker_with_the_same_name(pair: Pair) -> None:
+    upstream, downstream = pair
+    queue = f"federation: events -> {downstream.cluster_name}:{downstream.vhost}:events"
+    upstream.channel.queue_declare(queue, durable=True)
+    tag = upstream.channel.basic_consume(queue, lambda *_delivery: None)
+    downstream.federate(upstream)
+    [link] = until(lambda: [row for row in downstream.links() if row.get("error")], "the link has failed")
+    assert "another broker named" in link["error"]
+    upstream.channel.basic_cancel(tag)
+    restart = f"federation-links/vhost/{downstream.vhost}/{link['id']}/{link['node']}/restart"
+    downstream.api.delete(restart).raise_for_status()
+    downstream.wait_for_link()
+
+
+@our_downstream
 def test_upstream_queue_is_deleted_only_with_its_link(pair: Pair) -> None:
     upstream, downstream = pair
     downstream.put(

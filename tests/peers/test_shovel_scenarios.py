@@ -9,6 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from brokers.embedded.engine.control import api
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import Cluster
 from tests.cluster.shovels import PREFETCH, CommonScenarios, Queue, Scenarios, Shovel
@@ -54,6 +55,20 @@ class TestRabbitShovel(CommonScenarios):
         with closing(RabbitShovel(nodes, *ends)) as shovel:
             shovel.url = rabbit.urls[0]
             yield shovel
+
+
+def test_imported_shovel_waits_for_a_restart_if_its_source_is_in_use(
+    rabbit: RabbitCluster, nodes: Cluster
+) -> None:
+    shovel = Shovel(nodes, Queue(rabbit.ports[0]), Queue(nodes.node("node1").amqp, is_local=True))
+    shovel.fill(0)
+    with closing(shovel), shovel.source.channel() as channel:
+        channel.basic_consume(shovel.source.name, lambda *_delivery: None)
+        item = {"vhost": "/", "component": "shovel", "name": shovel.name, "value": shovel.build_value()}
+        nodes.control.send(api.ImportDefinitions({"parameters": [item]}, overwrite=True))
+        shovel.wait_for("error", "another broker may still run")
+        nodes.control.send(api.RestartLink(component="shovel", name=shovel.name))
+        shovel.wait_for("running")
 
 
 def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: Path) -> None:
