@@ -304,7 +304,7 @@ def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Clus
     assert "AMQP 1.0 is not supported" in plan.warnings[0]
 
 
-def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: Side) -> None:
+def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: Side, embedded: Side) -> None:
     orders = rabbit.declare("orders", messages=1)
     rabbit.declare("log", type="stream", messages=7)
     rabbit.connect()
@@ -317,8 +317,10 @@ def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: 
         adopt("--finish", "--yes")
     rabbit.clients().all_connections.clear()
     rabbit.put(replace(orders, messages=0))
+    embedded.declare("log", type="stream", messages=6)
     report = json.loads(adopt("--finish", "--yes", "--json"))["report"]
-    assert "exist only on RabbitMQ: queues: log, orders." in report[-1]
+    assert "exist only on RabbitMQ: queues: orders." in report[-2]
+    assert "streams have fewer messages here: log." in report[-1]
     assert "You can shut RabbitMQ down" in adopt("--yes")
 
 

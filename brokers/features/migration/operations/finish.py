@@ -70,6 +70,13 @@ class Comparison:
         different = compare(self._items, self._embedded.content().definitions()[1])[1]
         if conflicts := list(describe_conflicts(different)):
             yield _("These definitions have other settings here: %s.") % format_names(conflicts)
+        streams = {queue.key: queue.messages or 0 for queue in self._queues if queue.type == "stream"}
+        copies = [queue for queue in self._embedded.snapshot().queues if queue.key in streams]
+        if names := [queue_name(*copy.key) for copy in copies if (copy.messages or 0) < streams[copy.key]]:
+            text = _(
+                "These streams have fewer messages here: %s. Unless retention is the cause, migrate them again."
+            )
+            yield text % format_names(names)
         others = (
             queue for queue in self._queues if queue.type != "stream" and not is_drained_by_migration(queue)
         )
