@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+import celery.exceptions
 import pika
 import pytest
 from celery import Celery
@@ -100,7 +101,7 @@ class Site:
 
     def _start(self, *arguments: str, log: str = "adopt.log", **variables: str) -> subprocess.Popen[bytes]:
         variables |= {"MQ_HOME": str(self.nodes.config.home), "MQ_OUTGOING_ALLOWED": "127.0.0.0/8"}
-        variables |= {"MQ_ADOPT_PASSWORD": "guest", "DJANGO_SETTINGS_MODULE": "mqconsole.settings"}
+        variables = {"MQ_ADOPT_PASSWORD": "guest", "DJANGO_SETTINGS_MODULE": "mqconsole.settings"} | variables
         with (self._folder / log).open("ab") as output:
             process = subprocess.Popen(
                 [sys.executable, "-u", *arguments],
@@ -135,27 +136,30 @@ class Site:
             *("-m", "celery", "--app=tests.peers.celery_app", "worker", *options),
             log="worker.log",
             CELERY_BROKER_URL=f"amqp://127.0.0.1:{port}",
+            DJANGO_SETTINGS_MODULE="",
             LEDGER=str(self._ledger),
         )
 
     def call_celery(self, port: int) -> None:
-        """Send tasks until a result returns, and then ping the worker's exclusive control queue."""
-        with Celery(broker=f"amqp://127.0.0.1:{port}", backend="rpc://", set_as_current=False) as app:
-            app.conf.broker_transport_options = {"confirm_publish": True}
+        """Send tasks until a result returns through the client's temporary queue."""
+        app = Celery(broker=f"amqp://127.0.0.1:{port}", backend="rpc://", set_as_current=False)
+        # A pooled connection would stay open, and count as a client.
+        with app.connection_for_write(transport_options={"confirm_publish": True}) as connection:
             results: list[Any] = []
 
             def has_result() -> bool:
                 self._attempts += 1
-                results.append(app.send_task("record", [self._attempts]))
+                results.append(app.send_task("record", [self._attempts], connection=connection))
                 self.confirmed.add(b"%d" % self._attempts)
-                with suppress(Exception):  # The first replies precede the stand-in of the reply queue.
+                with suppress(
+                    celery.exceptions.TimeoutError
+                ):  # The first replies precede the stand-in of the reply queue.
                     return bool(results[-1].get(timeout=2))
                 return False
 
             until(has_result, "a task returns its result")
             results.clear()
             app.backend.result_consumer.stop()
-            app.pool.force_close_all()
 
     def publisher(self, name: str, exchange: str, key: str, vhost: str = "/") -> Application:
         numbers = iter(range(10**9))
