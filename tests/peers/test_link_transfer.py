@@ -12,13 +12,14 @@ from pathlib import Path
 import pika
 import pytest
 
+from brokers.adapters.definition_items import definitions_of
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.features.migration import links
-from brokers.features.migration.definitions import sync_definitions
+from brokers.features.migration.definitions import absent_items
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.timeouts import until
@@ -97,7 +98,7 @@ def test_links_change_sides_and_return(
         return sorted(queue.name for queue in cluster.snapshot().queues if queue.vhost == partner)
 
     until(lambda: states(cluster) == ["running"] * 3, "the links run on RabbitMQ")
-    sync_definitions(cluster, embedded, [live])
+    embedded.content().import_definitions(definitions_of(absent_items(cluster, embedded.content(), [live])))
     assert links.linked_vhosts(cluster, live) == [live]
     assert "may refer to RabbitMQ itself" in " ".join(links.link_warnings(cluster, [live]))
     confirmed: set[int] = set()
@@ -114,19 +115,15 @@ def test_links_change_sides_and_return(
 
     def transfer(*, to_rabbitmq: bool) -> None:
         new, old = (cluster, embedded) if to_rabbitmq else (embedded, cluster)
-        assert (
-            len(list(links.describe_link_problems(cluster, embedded, [live], to_rabbitmq=to_rabbitmq))) == 3
-        )
+        assert len(list(links.describe_link_problems(old, new, [live], to_rabbitmq=to_rabbitmq))) == 3
         with partner_traffic(port, partner, confirmed):
-            next(
-                links.transfer_links(cluster, embedded, [live], to_rabbitmq=to_rabbitmq)
-            )  # It is interrupted.
-            steps = links.transfer_links(cluster, embedded, [live], to_rabbitmq=to_rabbitmq)
+            next(links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq))  # It is interrupted.
+            steps = links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq)
             until(lambda: next(steps, None) is None, "the transfer ends")
         until(has_everything_arrived, "all confirmed messages arrive")
-        assert not list(links.describe_link_problems(cluster, embedded, [live], to_rabbitmq=to_rabbitmq))
         assert states(new) == ["running"] * 3
         until(lambda: set(states(old)) <= {"paused"}, "the old links are paused")
+        assert not list(links.describe_link_problems(old, new, [live], to_rabbitmq=to_rabbitmq))
         until(lambda: len(partner_queues()) == 3, "each link has one queue at the partner")
 
     transfer(to_rabbitmq=False)

@@ -22,7 +22,7 @@ from brokers.adapters.health import (
 from brokers.adapters.interfaces.shovels import LinkKey, Shovels
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow
-from brokers.embedded.engine.core.links.definitions import parse_link
+from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE_FORMAT, parse_link
 from brokers.embedded.engine.core.links.uri import redact_uris
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.text.translatable import gettext as _
@@ -31,7 +31,11 @@ from brokers.text.translatable import gettext as _
 class EmbeddedShovels(ControlCalls, Shovels):
     requeues_rejected = False
     keeps_state = True
-    keeps_routes = True
+
+    @property
+    def keeps_routes(self) -> bool:
+        """False during an upgrade from a release without that option, and while the format is unknown."""
+        return self._call(api.GetSnapshot(queues=False))["metadata"].get("format", 0) >= KEEP_ROUTE_FORMAT
 
     def check(self) -> None:
         """Do nothing: shovels are built in."""

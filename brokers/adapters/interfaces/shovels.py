@@ -111,8 +111,11 @@ class Shovels(ABC):
     """True if a message that the destination rejects returns to the source, where it counts as a delivery."""
     keeps_state = False
     """True if a stopped shovel keeps its queue for ``src-exchange`` and its count for ``src-delete-after``."""
-    keeps_routes = False
-    """True if the shovels support ``ShovelRoute.target_queue`` and ``is_stream``."""
+
+    @property
+    def keeps_routes(self) -> bool:
+        """True if the shovels support ``ShovelRoute.target_queue`` and ``is_stream``."""
+        return False
 
     @abstractmethod
     def check(self) -> None:

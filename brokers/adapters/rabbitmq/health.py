@@ -232,7 +232,9 @@ def _with_pauses(links: Iterable[Link], definitions: Iterable[Row]) -> list[Link
     """Report the links that a migration has paused as such. RabbitMQ reports them as failed."""
     paused = {(row["vhost"], row["name"]) for row in definitions if link_pauses.is_paused(row["value"])}
     return [
-        replace(link, state="paused", error="") if (link.vhost, link.name) in paused else link
+        link
+        if link.state == "running" or (link.vhost, link.name) not in paused
+        else replace(link, state="paused", error="")
         for link in links
     ]
 

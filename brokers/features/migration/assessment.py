@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, get_args
 
@@ -15,7 +15,7 @@ from django.conf import settings
 
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
-from brokers.adapters.definition_items import Item, compare, extract_policies
+from brokers.adapters.definition_items import compare, extract_policies
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.installation import (
     BUILD,
@@ -29,8 +29,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.types import ClusterUpdate, Queue
 from brokers.environment import env
-from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
-from brokers.features.migration.definitions import select_items
+from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
 from brokers.features.migration.usage import MQTT_SESSION_PREFIX, list_clients
 from brokers.framework.operations.base import PreconditionFailed
@@ -112,7 +111,7 @@ class Assessment:
         self.version = min((node.version for node in self._source.nodes if node.version), default="")
         self._plugins = rabbitmq.installation().plugins
         self._queues = [queue for queue in self._source.queues if queue.vhost in self.vhosts]
-        self._connections = [item for item in list_clients(rabbitmq) if item.vhost in self.vhosts]
+        self._connections = list_clients(rabbitmq, self.vhosts)
         self.unavailable_reason = ""
         """Why the embedded cluster could not be read. Its settings are then assessed instead."""
         try:
@@ -387,10 +386,3 @@ class Assessment:
             ),
             default=shutil.disk_usage(settings.MQ_HOME).free // min(DEFAULT_REPLICAS, self._node_count),
         )
-
-
-def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]:
-    """Yield the label and the differing fields of each definition that has other settings on the two sides."""
-    for item, all_fields in different.items():
-        if fields := [name for name in all_fields if name not in (*INCONCLUSIVE_FIELDS, "paused")]:
-            yield f"{item.label} ({', '.join(fields)})"

@@ -28,10 +28,9 @@ from brokers.features.migration.mirror import (
     VHostView,
     delete_stand_in,
     digest,
-    is_private,
     stand_in_name,
 )
-from brokers.features.migration.usage import is_drained_by_migration
+from brokers.features.migration.usage import is_drained_by_migration, is_private
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.execution import START_TIMEOUT_S
 from brokers.features.moves.shovels import (
@@ -162,7 +161,10 @@ class VHostBridge:
                 is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None
                 is_kept = not phase.is_ending and (is_urgent or route.history.shovel == side)
                 if route.max_messages == 0:
-                    route.source, route.status = None, _("waiting for room in the other side's full queue")
+                    route.source, route.status = (
+                        None,
+                        _("the other side's queue is full; raise its limit, or accept the risk of loss"),
+                    )
                 elif not (route.has_messages or is_kept or route.is_stream):
                     route.source = None
         self._check_shovels(routes, views, behaviors, phase.now)
@@ -194,7 +196,8 @@ class VHostBridge:
             history = route.history
             shovel = next((side for side in OPPOSITE if self._shovel(key, route, side).name in started), None)
             had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
-            if (is_exact or shovel or history.shovel or had_shovel) and not route.is_stream:
+            is_unknown = any(queue.lacks_statistics for queue in route.queues.values())
+            if (is_exact or is_unknown or shovel or history.shovel or had_shovel) and not route.is_stream:
                 for side, queue in route.queues.items():
                     route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
             history.observe(route.queues, shovel, phase.now)

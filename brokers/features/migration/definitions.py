@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from brokers.adapters.definition_items import (
     Definitions,
     Item,
-    Omission,
     compare,
-    definitions_of,
     items_of,
     match_session,
     without_link_resources,
@@ -19,6 +17,10 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.environment import env
+from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
+from brokers.framework.operations.cluster_checks import format_names
+from brokers.text.translatable import gettext as _
 
 CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX)
 """The name prefixes of the objects that the console creates for its own use."""
@@ -53,25 +55,47 @@ def _stays_behind(item: Item) -> bool:
 
 
 def absent_items(source: Cluster, target: Content, vhosts: Collection[str] | None) -> list[Item]:
-    """Return the items to copy that the target's export lacks, which includes the transient ones."""
+    """Return the items to copy that the target's export lacks, which includes the transient ones.
+
+    Shovels and upstreams are left out if ``target`` is RabbitMQ. Raises ``ClusterError``.
+    """
     items = select_items(source.content().definitions()[1], vhosts)
     # A link that cannot be created in the paused state would run on both clusters.
     wanted = [item for item in items if target.pauses_restored_links or not item.is_link]
     return compare(wanted, target.definitions()[1])[0]
 
 
-def sync_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Omission]:
-    """Create the definitions of ``vhosts`` (default: all) that ``target`` lacks, and return the rejected ones.
+def returning_items(embedded: Cluster, rabbitmq: Content, vhosts: Collection[str]) -> list[Item]:
+    """Return the ``absent_items`` that a rollback imports. They give no user access to RabbitMQ's management."""
+    # These users can have a well-known password, and RabbitMQ may accept it from any host.
+    default_users = {"guest", env.MQ_DEFAULT_USER, *env.MQ_LOOPBACK_USERS}
+    return [
+        Item("users", {**item.row, "tags": []}) if item.section == "users" else item
+        for item in absent_items(embedded, rabbitmq, vhosts)
+        # An import would turn a queue without a type into a quorum queue, which its clients cannot declare.
+        if item.section not in ("queues", "bindings", "global_parameters")
+        and item["name" if item.section == "users" else "user"] not in default_users
+    ]
 
-    Shovels and upstreams are created paused, and are left out if ``target`` is RabbitMQ. Raises ``ClusterError``.
-    """
-    content = target.content()
-    absent = absent_items(source, content, vhosts)
-    return content.import_definitions(definitions_of(absent)) if absent else []
+
+def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]:
+    """Yield the label and the differing fields of each definition that has other settings on the two sides."""
+    for item, all_fields in different.items():
+        if fields := [name for name in all_fields if name not in (*INCONCLUSIVE_FIELDS, "paused")]:
+            yield f"{item.label} ({', '.join(fields)})"
+
+
+def warn_of_conflicts(
+    rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str] | None = None
+) -> Iterator[str]:
+    """Yield a sentence if definitions were changed on one side after they were copied."""
+    items = select_items(rabbitmq.content().definitions()[1], vhosts)
+    if conflicts := list(describe_conflicts(compare(items, embedded.content().definitions()[1])[1])):
+        yield _("These definitions have other settings here: %s.") % format_names(conflicts)
 
 
 def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:
-    """Return the definitions that ``sync_definitions`` would have to create. Raises ``ClusterError``."""
+    """Return the definitions that ``target`` lacks and can keep. Raises ``ClusterError``."""
     content = target.content()
     # An import converts the queue of an MQTT session to subscriptions, which end with the session.
     absent = [item for item in absent_items(source, content, vhosts) if not match_session(item)]

@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import Final
 
 from brokers.adapters.amqp.client import connect
-from brokers.adapters.definition_items import Definitions, Item, items_of
+from brokers.adapters.definition_items import Item, items_of
 from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.health import Health, Link
 from brokers.adapters.interfaces.cluster import Cluster
@@ -80,10 +80,6 @@ def linked_vhosts(rabbitmq: Cluster, vhost: str) -> list[str]:
     return sorted(linked)
 
 
-def without_suspension(definitions: Definitions) -> Definitions:
-    return definitions
-
-
 @dataclass
 class _Side:
     """A cluster, and the status of its links as of the current poll."""
@@ -111,14 +107,14 @@ class _Side:
 
 
 def transfer_links(
-    rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+    source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
 ) -> Iterator[str]:
-    """Make the links of ``vhosts`` run only on the new side, and yield a progress note after each poll.
+    """Make the links of ``vhosts`` run only on ``target``, and yield a progress note after each poll.
 
     The caller waits between polls. All state is read from the clusters, so another process can start again at any
     point. A link that only one side defines stays as it is. Raises ``ClusterError``.
     """
-    old, new = _choose_sides(rabbitmq, embedded, to_rabbitmq=to_rabbitmq)
+    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     old_items, new_items = _read_links(old.cluster, vhosts), _read_links(new.cluster, vhosts)
     transfers = {
         key: _LinkTransfer(key, item, old, new).steps()
@@ -133,12 +129,6 @@ def transfer_links(
             yield format_names([f"{key.name}: {note}" for key, note in notes.items()])
         old.refresh()
         new.refresh()
-
-
-def _choose_sides(rabbitmq: Cluster, embedded: Cluster, *, to_rabbitmq: bool) -> tuple[_Side, _Side]:
-    """Return the old and the new side."""
-    sides = _Side(rabbitmq, is_rabbitmq=True), _Side(embedded, is_rabbitmq=False)
-    return (sides[1], sides[0]) if to_rabbitmq else sides
 
 
 class _LinkTransfer:
@@ -241,6 +231,13 @@ class _LinkTransfer:
             return None
         if isinstance(definition, UpstreamDefinition) and self._old.is_rabbitmq:
             return self._count_upstream_queues(definition, links)
+        if self._old.is_rabbitmq:
+            # A shovel's own queue is exclusive, and the applications have left. Its count is seconds old.
+            vhosts = {uri.vhost or "/" for uri in definition.uris if uri.is_local}
+            queues = self._old.cluster.snapshot().queues
+            return (
+                sum(queue.ready or 0 for queue in queues if queue.exclusive and queue.vhost in vhosts) or None
+            )
         if any(link.backlog is None for link in links):
             return None
         prefetch = (
@@ -276,15 +273,15 @@ class _LinkTransfer:
 
 
 def describe_link_problems(
-    rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+    source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
 ) -> Iterator[str]:
-    """Yield a sentence for each link of ``vhosts`` that does not run on exactly the new side."""
-    old, new = _choose_sides(rabbitmq, embedded, to_rabbitmq=to_rabbitmq)
+    """Yield a sentence for each link of ``vhosts`` that does not run on exactly ``target``."""
+    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     old_name, new_name = (_("the embedded cluster"), "RabbitMQ")[:: 1 if to_rabbitmq else -1]
     new_items = _read_links(new.cluster, vhosts)
     for key, item in _read_links(old.cluster, vhosts).items():
         values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
-        if not item["paused"]:
+        if not item["paused"] or any(link.state == "running" for link in old.links_of(key)):
             yield _("The %(link)s is still active on %(old)s.") % values
         elif key not in new_items or new_items[key]["paused"]:
             yield _("The %(link)s is active on neither side. Resume it on %(new)s.") % values

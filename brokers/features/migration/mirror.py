@@ -19,12 +19,12 @@ from typing import Final
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import RESERVED_PREFIX, Binding, ResourceKind
+from brokers.adapters.interfaces.topology import Binding, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
 from brokers.features.migration.direction import OPPOSITE, Side
-from brokers.features.migration.usage import MQTT_SESSION_PREFIX
+from brokers.features.migration.usage import is_drained_by_migration, is_private
 from brokers.features.moves.execution import START_TIMEOUT_S
 
 STAND_IN_ARGUMENT: Final = "x-mqconsole-stand-in"
@@ -34,11 +34,6 @@ STAND_IN_EXPIRY_MS: Final = 600_000
 
 def digest(*parts: object) -> str:
     return sha256(ascii(parts).encode()).hexdigest()[:12]
-
-
-def is_private(queue: Queue) -> bool:
-    has_reserved_name = queue.name.startswith((RESERVED_PREFIX, MQTT_SESSION_PREFIX))
-    return queue.exclusive or has_reserved_name or INTERNAL_PURPOSE in queue.arguments
 
 
 def stand_in_name(queue: Queue) -> str:
@@ -87,6 +82,15 @@ class VHostView:
                 indirect = self.bindings.get((ResourceKind.EXCHANGE, binding.source), ())
                 yield from (replace(item, kind=kind, destination=name) for item in indirect)
 
+    def list_extra_queues(self, other: VHostView) -> Iterator[str]:
+        """Yield the lasting queues that ``other`` lacks, or has with fewer bindings."""
+        for name, queue in self.queues.items():
+            own, others = (
+                {item.key for item in view.bindings_to(ResourceKind.QUEUE, name)} for view in (self, other)
+            )
+            if is_drained_by_migration(queue) and (name not in other.queues or own - others):
+                yield name
+
     def unreachable_queues(self) -> list[str]:
         """Return the private queues that only the default exchange reaches, so that no stand-in can serve them."""
         return [
@@ -100,7 +104,8 @@ class Mirror:
     """Copies new definitions in both directions, and maintains the stand-ins.
 
     ``shared`` has the digests of the definitions that both sides have had. If one of them disappears from one side,
-    a client has deleted it: it is neither declared again, nor deleted on the other side.
+    a client has deleted it: it is neither declared again, nor deleted on the other side. At the start, the new
+    side's queues count as shared, because their originals may have been deleted since the preparation.
     """
 
     def __init__(self, shared: Collection[str]) -> None:
@@ -112,6 +117,7 @@ class Mirror:
     def update(self, views: Mapping[Side, VHostView], temporary: Mapping[Side, Collection[Queue]]) -> None:
         """Make the missing declarations. ``temporary`` has the queues of each side that need a stand-in."""
         self._deadline = time.monotonic() + START_TIMEOUT_S
+        self.shared = self.shared or {digest("queue", name) for name in views["new"].queues}
         shared: set[str] = set()
         for side, source in views.items():
             target = views[OPPOSITE[side]]

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
+from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
-from brokers.adapters.types import Queue
+from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 
 MQTT_SESSION_PREFIX: Final = "mqtt-subscription-"
+_LINK_CONNECTION: Final = re.compile(
+    r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"
+)
 
 
 @dataclass(slots=True)
@@ -22,23 +28,41 @@ class Usage:
     clients: list[str] = field(default_factory=list)
 
 
-def list_clients(rabbitmq: Cluster) -> list[Connection]:
-    """Return the connections of applications and partners."""
-    return [client for client in all_rows(rabbitmq.clients().connections) if not _is_internal(client)]
+def list_clients(cluster: Cluster, vhosts: Sequence[str] | None = None) -> list[Connection]:
+    """Return the connections of applications and partners to ``vhosts`` (default: all)."""
+
+    def is_own(client: Connection) -> bool:
+        if client.protocol.startswith("Direct") or client.peer.startswith("<link."):
+            return True
+        if (match := _LINK_CONNECTION.match(client.name)) is None:
+            return client.product == "mqconsole"
+        component = "shovel" if match["shovel"] else "federation-upstream"
+        name, shovels = match["shovel"] or match["upstream"], cluster.shovels()
+        keys = [LinkKey(component, vhost, name) for vhost in vhosts or [client.vhost] if name]
+        # A partner's link can have the same name, which shows once the cluster's own link is paused.
+        return any(shovels.find(key) and not shovels.is_paused(key) for key in keys)
+
+    return [
+        client
+        for client in all_rows(cluster.clients().connections)
+        if (vhosts is None or client.vhost in vhosts)
+        and not (client.user.startswith(MOVE_PREFIX) or is_own(client))
+    ]
 
 
-def _is_internal(client: Connection) -> bool:
-    # RabbitMQ's own links use direct connections. A partner's link can have the console's product name.
-    is_console = client.product == "mqconsole" and not client.name.startswith(("Shovel ", "Federation link"))
-    return is_console or client.protocol.startswith("Direct") or client.user.startswith(MOVE_PREFIX)
+def describe_client(client: Connection) -> str:
+    return f"{client.name or client.user} ({client.peer}, {client.protocol})"
+
+
+def is_private(queue: Queue) -> bool:
+    """Return whether ``queue`` belongs to one connection, MQTT session or link."""
+    has_reserved_name = queue.name.startswith((RESERVED_PREFIX, MQTT_SESSION_PREFIX))
+    return queue.exclusive or has_reserved_name or INTERNAL_PURPOSE in queue.arguments
 
 
 def is_drained_by_migration(queue: Queue) -> bool:
     """Return whether a migration empties ``queue``. Streams are copied, and the other exceptions stay behind."""
-    is_temporary = queue.exclusive or queue.auto_delete or "x-internal-purpose" in queue.arguments
-    return not (
-        is_temporary or queue.type == "stream" or queue.name.startswith(("amq.", MQTT_SESSION_PREFIX))
-    )
+    return not (is_private(queue) or queue.auto_delete or queue.type == "stream")
 
 
 def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:
@@ -48,5 +72,5 @@ def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:
         usage.setdefault(queue.vhost, Usage()).messages += queue.messages or 0
     for client in list_clients(rabbitmq):
         if client.vhost in usage:  # A connection has no virtual host during its handshake.
-            usage[client.vhost].clients.append(f"{client.name or client.user} ({client.peer})")
+            usage[client.vhost].clients.append(describe_client(client))
     return dict(sorted(usage.items()))

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from math import ceil
 from typing import Any, Final, Literal, Self
 from urllib.parse import quote
@@ -96,12 +97,18 @@ class ShovelBridge:
             (self.target, source) if self.runs_in_destination else (source, self.target)
         )
         self.shovel_vhost = self.target_vhost if self.runs_in_destination else self.source_vhost
-        self.keeps_routes = self.shovel_cluster.shovels().keeps_routes
-        self.copies_streams = self.keeps_routes and self.runs_in_destination
-        """True if the shovels put messages directly into the destination's queues, which a stream's copy needs."""
         self._read_pattern = (
             f"^{re.escape(params.name)}$" if isinstance(params, MoveQueueParameters) else ".*"
         )
+
+    @cached_property
+    def keeps_routes(self) -> bool:
+        return self.shovel_cluster.shovels().keeps_routes
+
+    @property
+    def copies_streams(self) -> bool:
+        """True if the shovels put messages directly into the destination's queues, which a stream's copy needs."""
+        return self.runs_in_destination and self.keeps_routes
 
     @classmethod
     def from_params(cls, source: Cluster, params: MoveParameters) -> Self:

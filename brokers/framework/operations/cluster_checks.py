@@ -122,7 +122,8 @@ def format_queue_names(queues: Sequence[Queue], limit: int = 3) -> str:
 
 def format_names(names: Sequence[str], limit: int = 5) -> str:
     """Join the first ``limit`` names, followed by the count of the rest."""
-    shown = ", ".join(names[:limit])
+    # Clients choose many names, which could otherwise contain terminal commands.
+    shown = "".join(char if char.isprintable() else "?" for char in ", ".join(names[:limit]))
     if len(names) <= limit:
         return shown
     return _("%(names)s and %(more)s more") % {"names": shown, "more": f"{len(names) - limit:,}"}

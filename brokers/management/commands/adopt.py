@@ -100,7 +100,10 @@ class Command(BaseCommand):
 
     def _load_cluster(self) -> Cluster:
         """Return the registered cluster that has the URL, or else a new one. Nothing is saved."""
-        parts = urlsplit(self._options["url"])
+        try:
+            parts = urlsplit(self._options["url"])
+        except ValueError:  # Its text can quote the password.
+            parts = urlsplit("")
         # An unescaped / ? or # in a password ends the host early, and the errors below would then quote it.
         if parts.scheme not in safe_http.HTTP_PORTS or not parts.hostname or "@" in "".join(parts[2:]):
             raise CommandError(
@@ -203,7 +206,12 @@ class Command(BaseCommand):
 
     def _run(self, name: str, values: Mapping[str, Any]) -> None:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
-        if operation := MigrationState(self._row).find_open(name, values.get("vhost")):
+        operation = MigrationState(self._row).find_open(name, values.get("vhost"))
+        if operation and set(self._options["accept_risk"]) - set(operation.params.get("accept_risks", ())):
+            worker.cancel(operation)  # Its parameters cannot change, and its successor continues the work.
+            run_operation(operation, self)
+            operation = None
+        if operation:
             self._print(f"Resuming operation {operation.pk}, {operation.title}.")
             self._save_cluster()
             worker.resume(operation)

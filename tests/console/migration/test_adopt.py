@@ -6,7 +6,9 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from io import StringIO
+from itertools import islice
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -15,17 +17,25 @@ from django.test import Client
 from brokers import adapters
 from brokers.adapters.definition_items import Item, Omission
 from brokers.adapters.embedded.content import EmbeddedContent
+from brokers.adapters.embedded.shovels import EmbeddedShovels
+from brokers.adapters.health import Health, Link
 from brokers.adapters.installation import DEFAULT_MAX_CONNECTIONS, Installation, configured_installation
 from brokers.adapters.interfaces.administration import VHost
+from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.adapters.interfaces.topology import Binding, ResourceKind
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
-from brokers.features.migration import assessment
+from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
-from brokers.features.migration.definitions import missing_definitions, select_items
+from brokers.features.migration.definitions import missing_definitions, returning_items, select_items
+from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
-from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState
-from brokers.framework.operations import runner
+from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState
+from brokers.features.migration.usage import list_clients
+from brokers.features.moves import shovels as move_shovels
+from brokers.framework.operations import runner, worker
+from brokers.framework.operations.base import Job, Plan
 from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command
 from brokers.models import Cluster, Operation
 from mqconsole.paths import SOURCE_ROOT
@@ -34,6 +44,7 @@ from tests.bench.report import HEADROOM
 from tests.console.fakes.clients import connection
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent
+from tests.console.fakes.shovels import FakeShovels
 
 URL: Final = "http://admin:canary@127.0.0.1:15672"
 PERMISSION: Final = {"user": "guest", "vhost": "/", "configure": "", "write": "", "read": ".*"}
@@ -84,6 +95,7 @@ class Side(FakeCluster):
 @pytest.fixture
 def embedded(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Side:
     side = Side()
+    monkeypatch.setattr(FakeShovels, "keeps_routes", True)
     monkeypatch.setitem(adapters.ADAPTER_FACTORIES, adapters.EMBEDDED, lambda options: side)
     return side
 
@@ -116,6 +128,20 @@ def problems(rabbit: Side, embedded: Side) -> set[tuple[str, str]]:
 
 def record(row: Cluster, kind: str, state: str = Operation.State.DONE) -> None:
     Operation.objects.create(cluster=row, kind=kind, state=state, params={"vhosts": ["/"]})
+
+
+def plan_migration(row: Cluster) -> Plan[Any]:
+    record(row, PREPARE)
+    kind = MigrateVHost()
+    return kind.plan(row, row.adapter(), kind.load({"vhost": "/"}))
+
+
+def poll(old: Cluster, new: Cluster, times: int = 1) -> bridge.VHostBridge:
+    vhost_bridge = bridge.VHostBridge(old, new, "/")
+    for _ in range(times):
+        queues = {side: cluster.snapshot().queues for side, cluster in vhost_bridge.clusters.items()}
+        vhost_bridge.poll(queues, bridge.Phase(1000, 1000, None, False), accepts_loss=False)
+    return vhost_bridge
 
 
 def test_the_limits_are_those_of_the_engine_and_the_benchmarks() -> None:
@@ -267,7 +293,14 @@ def test_a_private_address_gets_a_remedy(rabbit: Side, settings: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "url", ["http://admin:canary/1@rabbit", "amqp://admin:canary@rabbit", "admin:canary@rabbit"]
+    "url",
+    [
+        "http://admin:canary/1@rabbit",
+        "http://admin:[canary]@rabbit",
+        "http://admin:canary\u2100@rabbit",
+        "amqp://admin:canary@rabbit",
+        "admin:canary@rabbit",
+    ],
 )
 def test_an_invalid_url_is_not_quoted(url: str) -> None:
     with pytest.raises(CommandError, match="must look like") as raised:
@@ -324,6 +357,132 @@ def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: 
     assert "You can shut RabbitMQ down" in adopt("--yes")
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("mqtt-subscription-lampqos1", {}),
+        ("federation: news -> partner", {"x-internal-purpose": "federation"}),
+    ],
+)
+def test_a_backlog_that_cannot_move_is_a_risk_of_loss(
+    registered: Cluster, rabbit: Side, name: str, arguments: dict[str, str]
+) -> None:
+    rabbit.declare(name, messages=3, arguments=arguments)
+    rabbit.declare("events", messages=3, auto_delete=True)
+    record(registered, MIGRATE)
+    with pytest.raises(CommandError, match=rf"stay on RabbitMQ: {name}\. .*--accept-risk loss"):
+        adopt("--finish", "--yes")
+    assert name in adopt("--finish", "--yes", "--accept-risk=loss")
+
+
+def test_a_rollback_creates_no_administrator_and_no_default_user(rabbit: Side, embedded: Side) -> None:
+    rabbit.stored.current_definitions["users"] = []
+    embedded.stored.current_definitions["users"].append({"name": "ann", "tags": ["administrator"]})
+    for user in ("guest", "ann"):
+        embedded.define("permissions", **PERMISSION | {"user": user})
+    items = returning_items(embedded, rabbit.content(), ["/"])
+    assert [(item["name"] or item["user"], item["tags"]) for item in items] == [("ann", []), ("ann", None)]
+
+
+def test_a_deleted_queue_is_declared_on_rabbitmq_only_if_it_is_used_here(
+    registered: Cluster, row: Cluster, rabbit: Side, embedded: Side
+) -> None:
+    embedded.declare("deleted")
+    embedded.declare("used", consumers=1)
+    poll(registered, row, times=3)
+    assert list(rabbit.queues) == [("/", "used")]
+
+
+def test_queues_without_statistics_are_counted(
+    registered: Cluster, row: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bridge, "MAX_RECOUNTED_QUEUES", 0)
+    monkeypatch.setattr(rabbit, "recount", lambda item: item.with_counts(0, 0))
+    rabbit.declare("orders", messages=None)
+    assert poll(registered, row).remaining == 0
+
+
+def test_the_plan_reports_changes_since_the_preparation(
+    registered: Cluster, rabbit: Side, embedded: Side
+) -> None:
+    for side, ttl in ((rabbit, 2), (embedded, 1)):
+        side.declare("orders")
+        side.define("policies", name="ttl", pattern="^$", definition={"message-ttl": ttl})
+    rabbit.declare("new")
+    embedded.topology().bind(Binding("/", "amq.topic", ResourceKind.QUEUE, "orders", "unbound"))
+    changed, created, deleted = plan_migration(registered).warnings[:3]
+    assert "policy 'ttl'" in changed
+    assert "queues: new" in created
+    assert "orders. Delete obsolete" in deleted
+
+
+def test_two_clusters_do_not_migrate_one_virtual_host_at_once(registered: Cluster) -> None:
+    other = Cluster.objects.create(slug="other", name="Other", kind=Cluster.Kind.RABBITMQ)
+    record(other, MIGRATE)
+    assert "Other is migrating" in plan_migration(registered).refusal
+    record(other, FINISH)
+    assert not plan_migration(registered).refusal
+
+
+def test_routes_are_kept_only_after_the_upgrade(registered: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    for version in (16, 17):
+        shovels = EmbeddedShovels(Mock(return_value={"metadata": {"format": version}}))
+        monkeypatch.setattr(FakeShovels, "keeps_routes", shovels.keeps_routes)
+        assert ("being upgraded" in plan_migration(registered).refusal) == (version == 16)
+
+
+def test_a_newly_accepted_risk_replaces_the_open_migration(
+    registered: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stuck = runner.confirm(MigrateVHost(), registered, plan_migration(registered))
+    monkeypatch.setattr(worker, "resume", Mock(side_effect=AssertionError))
+    assert "Next step: Migrate virtual host" in adopt("--accept-risk=loss")
+    stuck.refresh_from_db()
+    assert stuck.state == Operation.State.CANCELLED
+
+
+def test_a_link_that_is_created_during_the_migration_is_copied_at_the_cutover(
+    registered: Cluster, rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
+    monkeypatch.setattr(FakeShovels, "set_paused", Mock())
+    job = Job(1, plan_migration(registered).params, {"started_at": 1, "bridges": {}}, None, False)
+    rabbit.define("parameters", component="shovel", name="late", value={})
+    next(MigrateVHost().steps(rabbit, job))
+    assert [row["name"] for row in embedded.stored.current_definitions["parameters"]] == ["late"]
+
+
+def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
+    rabbit: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rabbit.connect(name="Shovel orders")
+    rabbit.shovels().put(LinkKey("shovel", "/", "orders"), {"src-queue": "orders"})
+    assert not list_clients(rabbit)
+    monkeypatch.setattr(FakeShovels, "is_paused", lambda *args: True)
+    assert list_clients(rabbit)
+
+
+def test_a_shovel_forwards_its_own_queue_before_it_stops(
+    rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    value = {"src-uri": "amqp://", "src-exchange": "amq.fanout", "dest-uri": "amqp://partner"}
+    for side in (rabbit, embedded):
+        side.define("parameters", component="shovel", name="out", value=value, paused=side is embedded)
+        side.health_report = Health((Link("/", "out", "dynamic", "running"),))
+    monkeypatch.setattr(FakeShovels, "set_paused", set_paused := Mock())
+    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
+    rabbit.put(queue("amq.gen-1", exclusive=True, ready=7))
+    steps = links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
+    assert list(islice(steps, 5))[-1] == "out: 7 waiting at the source"
+    rabbit.put(queue("amq.gen-1", exclusive=True, ready=0))
+    assert not list(steps)
+    assert [call.args[1] for call in set_paused.call_args_list] == [False, True]
+    for side in (rabbit, embedded):
+        side.stored.current_definitions["parameters"][0]["paused"] = side is rabbit
+    [problem] = links.describe_link_problems(rabbit, embedded, ["/"], to_rabbitmq=False)
+    assert "still active on RabbitMQ" in problem, "its definition is paused, but it runs"
+
+
 @pytest.mark.integration
 def test_the_page_shows_the_remaining_clients(
     registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
@@ -333,6 +492,6 @@ def test_the_page_shows_the_remaining_clients(
     admin = login_as("admin")
     page = admin.get("/clusters/old/migration/").content.decode()
     assert "migrating" in page
-    assert "app-1 (127.0.0.1:40001)" in page
+    assert "app-1 (127.0.0.1:40001, AMQP 0-9-1)" in page
     assert "need only the new address" in admin.get("/clusters/old/migration/prepare/").content.decode()
     assert login_as("operator").get("/clusters/old/migration/").status_code == 403

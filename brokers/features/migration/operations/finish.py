@@ -6,17 +6,17 @@ from collections.abc import Generator, Iterator, Mapping
 from typing import Any
 
 from brokers import models
-from brokers.adapters.definition_items import compare, format_items
+from brokers.adapters.definition_items import format_items
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.features.migration.assessment import describe_conflicts
-from brokers.features.migration.definitions import missing_definitions, select_items
+from brokers.features.migration.definitions import missing_definitions, select_items, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
-from brokers.features.migration.usage import is_drained_by_migration, list_clients
+from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.parameters import TransferParameters
+from brokers.framework.operations.risks import Risk
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -35,10 +35,8 @@ class Comparison:
     def obstacles(self) -> Iterator[str]:
         """Yield a sentence for each reason why RabbitMQ is still needed."""
         if clients := list_clients(self._rabbitmq):
-            names = sorted({f"{client.user}@{client.peer}" for client in clients})
-            yield _("These clients are still connected to RabbitMQ: %s. Switch them first.") % format_names(
-                names
-            )
+            text = _("These clients are still connected to RabbitMQ: %s. Switch them first.")
+            yield text % format_names(sorted(map(describe_client, clients)))
         # An unknown count is not a count of zero.
         queues = filter(is_drained_by_migration, self._queues)
         if names := [queue_name(*queue.key) for queue in queues if queue.messages != 0]:
@@ -67,9 +65,7 @@ class Comparison:
         """Yield the differences that can be intended, because applications already use the embedded cluster."""
         if missing := missing_definitions(self._rabbitmq, self._embedded):
             yield _("These definitions exist only on RabbitMQ: %s.") % format_items(missing)
-        different = compare(self._items, self._embedded.content().definitions()[1])[1]
-        if conflicts := list(describe_conflicts(different)):
-            yield _("These definitions have other settings here: %s.") % format_names(conflicts)
+        yield from warn_of_conflicts(self._rabbitmq, self._embedded)
         streams = {queue.key: queue.messages or 0 for queue in self._queues if queue.type == "stream"}
         copies = [queue for queue in self._embedded.snapshot().queues if queue.key in streams]
         if names := [queue_name(*copy.key) for copy in copies if (copy.messages or 0) < streams[copy.key]]:
@@ -77,23 +73,31 @@ class Comparison:
                 "These streams have fewer messages here: %s. Unless retention is the cause, migrate them again."
             )
             yield text % format_names(names)
-        others = (
-            queue for queue in self._queues if queue.type != "stream" and not is_drained_by_migration(queue)
-        )
-        if names := [queue_name(*queue.key) for queue in others if queue.messages]:
-            yield _(
-                "The messages of these temporary or internal queues stay on RabbitMQ: %s."
-            ) % format_names(names)
+        yield from self.describe_leftovers(is_temporary=True)
+
+    def describe_leftovers(self, *, is_temporary: bool) -> Iterator[str]:
+        """Yield a sentence if messages stay in temporary queues, or else in those of MQTT sessions and partners."""
+        if names := [
+            queue_name(*queue.key)
+            for queue in self._queues
+            if queue.messages
+            and not (is_drained_by_migration(queue) or queue.type == "stream")
+            and (queue.exclusive or queue.auto_delete) == is_temporary
+        ]:
+            text = _("The messages of these temporary or internal queues stay on RabbitMQ: %s.")
+            yield text % format_names(names)
 
 
-class FinishMigration(MigrationOperation[Parameters]):
+class FinishMigration(MigrationOperation[TransferParameters]):
     """Verify that RabbitMQ is no longer needed, and end the migration. It cannot be rolled back afterward."""
 
     name = FINISH
     title = gettext_lazy("Finish migration")
-    parameter_model = Parameters
+    parameter_model = TransferParameters
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: TransferParameters
+    ) -> Plan[TransferParameters]:
         comparison, state = Comparison(cluster, get_destination(row)), MigrationState(row)
         if pending := [vhost for vhost in comparison.vhosts if not state.is_migrated(vhost)]:
             refuse_if(
@@ -101,14 +105,18 @@ class FinishMigration(MigrationOperation[Parameters]):
             )
         refuse_if(join_texts(" ", comparison.obstacles()))
         lines = (*comparison.lines(), _("After this step, the migration cannot be rolled back."))
-        return Plan(lines, tuple(comparison.warnings()), params=params)
+        risks = tuple(Risk("loss", text) for text in comparison.describe_leftovers(is_temporary=False))
+        return Plan(lines, tuple(comparison.warnings()), params=params, risks=risks)
 
-    def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Cluster, job: Job[TransferParameters]) -> Generator[Step, None, dict[str, Any]]:
         comparison = Comparison(cluster, embedded_row().adapter())
         yield Step({}, note=_("Comparing the clusters"))
-        return {"report": [*comparison.lines(), *comparison.warnings()]}
+        leftovers = comparison.describe_leftovers(is_temporary=False)
+        return {"report": [*comparison.lines(), *leftovers, *comparison.warnings()]}
 
-    def verify_result(self, cluster: Cluster, params: Parameters, result: Mapping[str, Any]) -> Iterator[str]:
+    def verify_result(
+        self, cluster: Cluster, params: TransferParameters, result: Mapping[str, Any]
+    ) -> Iterator[str]:
         return Comparison(cluster, embedded_row().adapter()).obstacles()
 
     def summary(self, result: Mapping[str, Any]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -12,20 +11,20 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import definitions_of
+from brokers.adapters.definition_items import Item, definitions_of, format_items
 from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.shovels import PREFETCH, LinkKey
+from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.adapters.types import Queue
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge, count_delayed_messages
-from brokers.features.migration.definitions import absent_items, sync_definitions
+from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, linked_vhosts, transfer_links
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
-from brokers.features.migration.usage import is_drained_by_migration, list_clients
+from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
@@ -51,9 +50,6 @@ MAX_REPORTED_CLIENTS: Final = 50
 MAX_RESULT_QUEUES: Final = 1000
 LINK_SLICE_S: Final = 120.0
 """Time for which a transfer of links stays in one process. Another process would start its waits again."""
-_LINK_CONNECTION: Final = re.compile(
-    r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"
-)
 
 
 class RollBackParameters(TransferParameters):
@@ -71,22 +67,13 @@ class MigrateParameters(RollBackParameters):
 AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
 
 
-def list_application_clients(cluster: Cluster, vhosts: Sequence[str]) -> list[Connection]:
-    """Return the connections to ``vhosts``, except those of the console and of the cluster's own links."""
-
-    def is_own(client: Connection) -> bool:
-        if (match := _LINK_CONNECTION.match(client.name)) is None:
-            return client.product == "mqconsole"
-        component, name = ("shovel", match["shovel"]) if match["shovel"] else ("", match["upstream"])
-        keys = (LinkKey("shovel" if component else "federation-upstream", vhost, name) for vhost in vhosts)
-        return client.peer.startswith("<link.") or bool(name and any(map(cluster.shovels().find, keys)))
-
-    return [client for client in list_clients(cluster) if client.vhost in vhosts and not is_own(client)]
+def _format_sorted(names: Iterable[str]) -> str:
+    return format_names(sorted(set(names)))
 
 
-def _format_printable(names: Iterable[str]) -> str:
-    """Join names that clients have chosen, which could otherwise contain terminal commands."""
-    return format_names(["".join(c if c.isprintable() else "?" for c in name) for name in sorted(set(names))])
+def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
+    queues = cluster.snapshot().queues
+    return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
 def _read_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
@@ -101,9 +88,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
     to_rabbitmq: ClassVar[bool]
     runs_on_cluster = True
     has_instructions = True
-    verify_timeout_s = (
-        10.0  # RabbitMQ's statistics show closed connections and stopped links for some seconds.
-    )
+    verify_timeout_s = 10.0  # RabbitMQ's statistics show stopped links for some seconds.
 
     def target(self, params: AnyMigration) -> str:
         return params.vhost or "the cluster"
@@ -123,16 +108,30 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                     "Operation %(number)s is in progress on virtual host %(vhost)s. Resume or cancel it."
                 )
                 refuse_if(text % {"number": other.pk, "vhost": vhost})
-        old = old_row.adapter()
-        snapshot, queues = old.snapshot().queues, _read_queues(old, vhosts)
-        views = [VHostView(old, vhost, snapshot) for vhost in vhosts]
-        clients = list_application_clients(old, vhosts)
+        old, new = old_row.adapter(), new_row.adapter()
+        rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
+        if not embedded.shovels().keeps_routes:
+            refuse_if(_("The embedded cluster is starting or being upgraded. Try again afterward."))
+        warnings = list(warn_of_conflicts(rabbitmq, embedded, vhosts))
+        if absent := self._absent_items(old, new, vhosts):
+            warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
+        queues, clients = _read_queues(old, vhosts), list_clients(old, vhosts)
+        views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
+        if extra := [
+            name
+            for view, other in zip(new_views, views, strict=True)
+            for name in view.list_extra_queues(other)
+        ]:
+            text = _(
+                "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
+            )
+            warnings.append(text % {"new": new_row.name, "names": _format_sorted(extra)})
         values = {
             "old": old_row.name,
             "new": new_row.name,
             "vhosts": format_names(params.vhosts),
             "messages": plurals.messages(sum(queue.messages or 0 for queue in queues)),
-            "clients": _format_printable(map(_label, clients)) or _("none"),
+            "clients": _format_sorted(map(describe_client, clients)) or _("none"),
             "prefetch": PREFETCH,
         }
         lines = (
@@ -158,7 +157,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         return Plan(
             tuple(line % values for line in lines),
-            tuple(self._warnings(views, clients)),
+            (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
             risks=tuple(risks),
@@ -175,7 +174,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             _(
                 "MQTT subscribers of the embedded cluster do not receive messages that are published to RabbitMQ. "
                 "Switch these clients together with their peers: %s."
-            ): [_label(client) for client in clients if "MQTT" in client.protocol],
+            ): [describe_client(client) for client in clients if "MQTT" in client.protocol],
             _(
                 "These queues have an active consumer on each side, unless their consumers switch together: %s."
             ): [queue.name for queue in queues if queue.arguments.get("x-single-active-consumer")],
@@ -193,7 +192,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 "before their publishers: %s."
             ): streams,
         }
-        return (text % _format_printable(names) for text, names in findings.items() if names)
+        return (text % _format_sorted(names) for text, names in findings.items() if names)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
         # Length limits are respected by the run, and the assessment reports differences in priorities.
@@ -222,17 +221,16 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 connections.enter_context(side.batch())
             while not progress.is_finished:
                 started_at, now = time.monotonic(), time.time()
-                clients = list_application_clients(old, params.vhosts)
+                clients = list_clients(old, params.vhosts)
                 unused_since = None if clients else cursor.get("unused_since") or now
                 # A single application that restarts must not start the cutover.
                 is_cutover = unused_since is not None and now >= unused_since + move_shovels.IDLE_PERIOD_S / 2
                 link_note, link_state = "", cursor.get("links", "waiting")
                 if link_state == "moving" or (link_state == "waiting" and is_cutover):
                     if links is None:
-                        rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
-                        links = transfer_links(
-                            rabbitmq, embedded, params.vhosts, to_rabbitmq=self.to_rabbitmq
-                        )
+                        # A link that was created since the start would otherwise stay, and keep its queue in use.
+                        self._copy_definitions(old, new, params.vhosts, "policies", "parameters")
+                        links = transfer_links(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
                         links_until = started_at + LINK_SLICE_S
                     link_note = next(links, "")
                     link_state = "moving" if link_note else "moved"
@@ -276,14 +274,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 move_shovels.wait_for_next_poll(time.monotonic())
                 operation.refresh_from_db()
 
-    def _copy_definitions(self, old: Cluster, new: Cluster, vhosts: Sequence[str]) -> None:
-        """Copy users and policies too. The progress shows rejected queues, and the finish any other omission."""
-        if not self.to_rabbitmq:
-            sync_definitions(old, new, vhosts)
-            return
-        # An import would turn a queue without a type into a quorum queue, which its clients cannot declare.
-        items = absent_items(old, new.content(), vhosts)
-        if items := [item for item in items if item.section not in ("queues", "bindings")]:
+    def _absent_items(self, old: Cluster, new: Cluster, vhosts: Sequence[str]) -> list[Item]:
+        return (returning_items if self.to_rabbitmq else absent_items)(old, new.content(), vhosts)
+
+    def _copy_definitions(self, old: Cluster, new: Cluster, vhosts: Sequence[str], *sections: str) -> None:
+        """Copy ``sections``, or all. The progress shows rejected queues, and the finish any other omission."""
+        absent = self._absent_items(old, new, vhosts)
+        if items := [item for item in absent if not sections or item.section in sections]:
             new.content().import_definitions(definitions_of(items))
 
     def _build_result(self, params: AnyMigration, bridges: Sequence[VHostBridge]) -> dict[str, Any]:
@@ -357,8 +354,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             names += [name for name, _count in count_delayed_messages(VHostView(old, vhost, ()), vhost)]
         if names:
             yield _("Messages remain in %s. Run the operation again.") % format_names(names)
-        rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
-        yield from describe_link_problems(rabbitmq, embedded, params.vhosts, to_rabbitmq=self.to_rabbitmq)
+        yield from describe_link_problems(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {name: cursor.get(name) for name in ("left", "links")}
@@ -367,10 +363,6 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         text = _("%(cluster)s now serves these virtual hosts: %(vhosts)s.")
         values = {"cluster": result["cluster"], "vhosts": format_names(result["vhosts"])}
         return join_texts(" ", (text % values, *result["notices"]))
-
-
-def _label(client: Connection) -> str:
-    return f"{client.name or client.user} ({client.peer}, {client.protocol})"
 
 
 def _report(bridges: Sequence[VHostBridge], clients: Sequence[Connection]) -> dict[str, Any]:
@@ -393,14 +385,12 @@ def _describe_progress(old: str, cursor: Mapping[str, Any], clients: Sequence[Co
     for row in cursor["queues"]:
         if row["status"] and not (clients and row["status"] in (_("moving"), _("has consumers"))):
             by_status.setdefault(row["status"], []).append(row["name"])
-    parts = [f"{status}: {_format_printable(names)}" for status, names in sorted(by_status.items())]
+    parts = [f"{status}: {_format_sorted(names)}" for status, names in sorted(by_status.items())]
     if clients:
-        values = {"cluster": old, "clients": _format_printable(map(_label, clients))}
+        values = {"cluster": old, "clients": _format_sorted(map(describe_client, clients))}
         parts.insert(0, _("still connected to %(cluster)s: %(clients)s") % values)
         if cursor["unreachable"]:
-            parts.append(
-                _("not reachable from the other side: %s") % _format_printable(cursor["unreachable"])
-            )
+            parts.append(_("not reachable from the other side: %s") % _format_sorted(cursor["unreachable"]))
     return join_texts("; ", [*parts, links] if links else parts) or _("checking that %s stays idle") % old
 
 
@@ -421,6 +411,14 @@ class MigrateVHost(Migration[MigrateParameters]):
         vhosts = linked_vhosts(cluster, params.vhost)
         if unprepared := sorted(set(vhosts) - MigrationState(row).prepared):
             refuse_if(_("Prepare the migration of these virtual hosts first: %s.") % format_names(unprepared))
+        # Two migrations of one virtual host would carry each cluster's queues and messages into the other.
+        for other in models.Cluster.objects.filter(kind=row.kind).exclude(pk=row.pk):
+            state = MigrationState(other)
+            if not state.finished and any(
+                state.describe(name) != "rolled-back" for name in state.latest.keys() & vhosts
+            ):
+                text = _("%s is migrating the same virtual host. Finish or roll back that migration first.")
+                refuse_if(text % other.name)
         return self._plan(row, params, vhosts)
 
 
