@@ -17,8 +17,11 @@ from brokers.embedded.engine.control.definitions import for_backup as for_backup
 from brokers.embedded.engine.control.definitions import is_section as is_section
 from brokers.embedded.engine.control.definitions import items_of as items_of
 from brokers.embedded.engine.control.definitions import without_link_resources as without_link_resources
+from brokers.embedded.engine.control.rabbitmq_sessions import SESSION_QUEUE as SESSION_QUEUE
+from brokers.embedded.engine.control.rabbitmq_sessions import match_session as match_session
 from brokers.embedded.engine.core.links.uri import PASSWORD_MASK
 from brokers.embedded.engine.core.links.uri import mask_definitions as mask_definitions
+from brokers.embedded.engine.core.mqtt.topics import is_session_queue as is_session_queue
 from brokers.text.translatable import gettext as _
 
 MAX_LISTED_NAMES: Final = 8

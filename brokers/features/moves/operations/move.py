@@ -16,6 +16,7 @@ from brokers.adapters.definition_items import (
     compare,
     extract_policies,
     format_items,
+    is_session_queue,
     items_of,
     short_name,
 )
@@ -26,7 +27,6 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_m
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.adapters.types import Queue
-from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
