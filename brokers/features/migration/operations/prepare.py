@@ -26,7 +26,7 @@ from brokers.framework.operations.parameters import Internal, Names, P, Paramete
 from brokers.permissions.authorization import Access, Resource
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import gettext_lazy, join_texts
+from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
 BATCH_SIZE: Final = 100
 """The definitions that one step imports."""
@@ -60,7 +60,11 @@ def get_destination(row: models.Cluster) -> Cluster:
 
 class PrepareParameters(Parameters):
     vhosts: Names = Field(default=[], description="Virtual hosts to prepare. Default: all.")
-    ignore_blockers: bool = Field(default=False, description="Prepare even if the assessment finds blockers.")
+    ignore_blockers: bool = Field(
+        default=False,
+        title=gettext_noop("Ignore blockers"),
+        description=gettext_noop("Prepare even if the assessment finds blockers."),
+    )
     is_whole_cluster: Internal[bool] = Field(
         default=False, description="True if users without permissions are copied too."
     )
