@@ -253,7 +253,7 @@ class PauseLink(ExistingLinkOperation):
     title = gettext_lazy("Pause link")
     plan_line = gettext_noop("%s will forward no messages and raise no alert until it is resumed.")
     success_message = gettext_noop("Paused %(name)s.")
-    required_capability = "pause_link"
+    required_capability: ClassVar[Capability | None] = "pause_link"
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
         cluster.shovels().set_paused(params.key, self.stops_link)
@@ -273,6 +273,7 @@ class ResumeLink(PauseLink):
     title = gettext_lazy("Resume link")
     plan_line = gettext_noop("%s will connect and forward messages again.")
     success_message = gettext_noop("Resumed %(name)s.")
+    required_capability = None  # A migration also pauses RabbitMQ's links.
     stops_link = False
 
 

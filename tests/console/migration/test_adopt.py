@@ -26,6 +26,7 @@ from brokers.adapters.interfaces.topology import Binding, ResourceKind
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
+from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import missing_definitions, returning_items, select_items
@@ -481,6 +482,15 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
         side.stored.current_definitions["parameters"][0]["paused"] = side is rabbit
     [problem] = links.describe_link_problems(rabbit, embedded, ["/"], to_rabbitmq=False)
     assert "still active on RabbitMQ" in problem, "its definition is paused, but it runs"
+
+
+def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(
+    registered: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rabbit, "unsupported_capabilities", {"pause_link": "RabbitMQ cannot pause"})
+    rabbit.shovels().put(LinkKey("shovel", "/", "out"), {"src-queue": "orders"})
+    kind = ResumeLink()
+    assert not kind.plan(registered, rabbit, kind.load({"vhost": "/", "name": "out"})).refusal
 
 
 @pytest.mark.integration
