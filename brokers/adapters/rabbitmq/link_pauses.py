@@ -1,7 +1,7 @@
 """Pauses a shovel or a federation upstream, for which RabbitMQ has no command, without deleting it.
 
 The source URIs point to a host that cannot exist (RFC 2606). An option that RabbitMQ ignores keeps the original
-address and reconnect delay, so the definition on RabbitMQ is enough to resume the link.
+address, reconnect delay and protocol, so the definition on RabbitMQ is enough to resume the link.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ PAUSED_HOST: Final = "paused.invalid"
 PAUSED_RECONNECT_DELAY_S: Final = 86_400
 """RabbitMQ logs an error for each attempt to connect."""
 _DELAY_KEY: Final = "reconnect-delay"
+_PROTOCOL_KEY: Final = "src-protocol"
 _SOURCE_KEYS: Final = ("src-uri", "uri")
 _URI: Final = re.compile(r"(?P<start>\w+://(?:[^/?]*@)?)(?P<address>[^/?]*)(?P<rest>.*)")
 _PAUSED_URI: Final = re.compile(
     rf"(?P<start>\w+://(?:[^/?]*@)?){re.escape(PAUSED_HOST)}(?P<rest>.*)"
-    r"[?&]original=(?P<address>[^&,]*),(?P<delay>[0-9.]*)"
+    r"[?&]original=(?P<address>[^&,]*),(?P<delay>[0-9.]*)(?P<local>,local)?"
 )
 
 
@@ -32,14 +33,20 @@ def is_paused(value: Row) -> bool:
 
 def as_paused(value: Row) -> Row:
     """Return the definition of a link that cannot reach its source. A paused definition stays as it is."""
+    is_local = (
+        value.get(_PROTOCOL_KEY) == "local"
+    )  # This protocol ignores the host, so the shovel would still run.
+    changes = {_DELAY_KEY: PAUSED_RECONNECT_DELAY_S} | ({_PROTOCOL_KEY: "amqp091"} if is_local else {})
 
     def convert(key: str, uri: str) -> str:
         if key not in _SOURCE_KEYS or not (parts := _URI.fullmatch(uri)):
             return uri
-        option = f"original={quote(parts['address'], safe='')},{value.get(_DELAY_KEY, '')}"
+        option = (
+            f"original={quote(parts['address'], safe='')},{value.get(_DELAY_KEY, '')}{',local' * is_local}"
+        )
         return f"{parts['start']}{PAUSED_HOST}{parts['rest']}{'&' if '?' in uri else '?'}{option}"
 
-    return value if is_paused(value) else {**map_uris(value, convert), _DELAY_KEY: PAUSED_RECONNECT_DELAY_S}
+    return value if is_paused(value) else {**map_uris(value, convert), **changes}
 
 
 def as_resumed(value: Row) -> Row:
@@ -51,7 +58,7 @@ def as_resumed(value: Row) -> Row:
 
     if (paused := _match_paused_source(value)) is None:
         return value
-    resumed: dict[str, Any] = map_uris(value, convert)
+    resumed: dict[str, Any] = map_uris(value, convert) | ({_PROTOCOL_KEY: "local"} if paused["local"] else {})
     resumed.pop(_DELAY_KEY, None)
     return resumed | ({_DELAY_KEY: json.loads(paused["delay"])} if paused["delay"] else {})
 

@@ -15,6 +15,7 @@ from brokers.embedded.engine.core.links.definitions import parse_uris
     "source",
     [
         {"src-uri": "amqp://"},
+        {"src-uri": "amqp://", "src-protocol": "local"},
         {"src-uri": "amqp://ann@/%2F", "dest-uri": "amqp://elsewhere"},
         {"uri": "amqps://ann:secret@[::1]:5671/shop?heartbeat=5&verify=verify_none"},
         {"uri": ["amqp://one", "amqp://two:5673?heartbeat=5"]},
@@ -24,6 +25,7 @@ def test_resuming_restores_the_definition(source: dict[str, Any], delay: dict[st
     value = source | delay
     paused = as_paused(value)
     assert {uri.host for uri in parse_uris(paused[next(iter(source))])} == {PAUSED_HOST}
+    assert paused.get("src-protocol") != "local", "that protocol ignores the host"
     assert paused.get("dest-uri") == value.get("dest-uri")
     assert (is_paused(value), is_paused(paused)) == (False, True)
     assert as_paused(paused) == paused
