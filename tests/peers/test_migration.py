@@ -351,10 +351,10 @@ def test_publishers_switch_first(site: Site) -> None:
     site.adopt("--finish")
 
 
-def test_consumers_switch_first_and_everything_returns(site: Site) -> None:
+def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
     old, new = site.old_port, site.new_port
     publishers, consumers = start_publishers(site), [site.consumer("orders"), site.subscriber()]
-    poller = site.poller("polled")
+    site.poller("polled")
     command = site.adopt(until_output="still connected")
     switch(new, *consumers)
     site.expect_delivery("messages flow to the embedded cluster", new)
@@ -365,18 +365,26 @@ def test_consumers_switch_first_and_everything_returns(site: Site) -> None:
     kill(command)
     site.adopt("--roll-back")
     site.expect_delivery("RabbitMQ serves everything", old)
+    for application in publishers:
+        application.stop()
+    assert_conserved(site, old, kills=0)
 
+
+def test_a_completed_migration_is_rolled_back(site: Site) -> None:
+    old, new = site.old_port, site.new_port
+    publishers, consumers = start_publishers(site), [site.consumer("orders"), site.poller("polled")]
     command = site.adopt(until_output="still connected")
-    switch(new, *publishers, *consumers, poller)
-    kill(command)
-    site.adopt()
+    switch(new, *publishers, *consumers)
+    until(lambda: command.poll() is not None, "the migration ends")
+    assert command.returncode == 0
+    assert site.take(new, "parked") == [("shop", b"%d" % number) for number in range(BACKLOG)]
     with connect(new) as connection:
         channel = connection.channel()
         channel.queue_declare("late", durable=True)
         channel.queue_bind("late", "shop", "late")
         channel.basic_publish("shop", "late", b"late")
 
-    switch(old, *publishers, *consumers, poller)
+    switch(old, *publishers, *consumers)
     kill(site.adopt("--roll-back", until_output="own: "))
     site.adopt("--roll-back")
     for application in publishers:
