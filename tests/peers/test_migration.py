@@ -159,7 +159,7 @@ class Site:
 
             until(has_result, "a task returns its result")
             results.clear()
-            app.backend.result_consumer.stop()
+            app.backend.result_consumer.stop()  # type: ignore[attr-defined]  # only in the RPC backend
 
     def publisher(self, name: str, exchange: str, key: str, vhost: str = "/") -> Application:
         numbers = iter(range(10**9))

@@ -293,7 +293,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for key, history in bridge.histories.items()
         }
         new_row = self._rows(params)[1]
-        rows = [
+        rows: list[dict[str, Any]] = [
             {
                 "vhost": queue.vhost,
                 "name": queue.name,
