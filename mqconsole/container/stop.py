@@ -27,14 +27,12 @@ def stop(cli: Invocation) -> None:
     from brokers.embedded.supervisor.home import HomeLock  # Imported on demand, to keep health checks fast.
 
     home = paths.data_dir()
-    if cli.node not in cli.config.local_nodes:
-        raise failure(
-            ExitCode.UNAVAILABLE, f"{cli.node_name} runs elsewhere. Run this command in its container."
-        )
+    if "node" in cli.options or cli.remote_host:  # After a reset, the server has no node to look up.
+        cli.require_local_node()
     holder = HomeLock.holder(home)
     if holder is None or not _is_mqconsole(holder.pid):
         raise failure(ExitCode.UNAVAILABLE, f"No server for {home} is running in this container.")
-    cli.announce(f"Stopping and halting node {cli.node_name} ...")
+    cli.announce(f"Stopping and halting node {cli.display_name} ...")
     with suppress(ProcessLookupError):
         os.kill(holder.pid, signal.SIGTERM)
     cli.wait_until(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,16 +19,22 @@ from brokers.embedded.ctl.errors import (
     invalid_arguments,
     no_such_vhost,
 )
-from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.control import api, protocol
-from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
+from brokers.embedded.engine.control.app_requests import locate_node
+from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient, Endpoint, client_tls
 from brokers.embedded.engine.control.definition_rows import User, VHost
+from brokers.embedded.engine.control.erlang_cookie import own_node_name, read_cookie
+from brokers.embedded.engine.control.join_secret import derive_key, read_key
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.http_api.node_names import NodeNames
+from brokers.environment import env
 
 Row = dict[str, Any]
 
 POLL_INTERVAL_S: Final = 0.2
+STARTUP_TIMEOUT_S: Final = 300
 ACTOR: Final = api.Actor("rmq-cli", is_tool=True)
 """The author of changes in the event timeline. RabbitMQ uses the same name for its tools."""
 
@@ -60,8 +67,66 @@ class Invocation:
         if not self.is_quiet:
             print(text, flush=True)
 
+    @property
+    def remaining_s(self) -> float:
+        return max(self._deadline - time.monotonic(), POLL_INTERVAL_S)
+
+    @property
+    def requested_node(self) -> str:
+        """The target's name as the user has written it. Unlike ``node_name``, it needs no cluster."""
+        return self.options.get("node") or own_node_name()
+
+    @property
+    def display_name(self) -> str:
+        """``node_name`` if the command has used the node, or else ``requested_node``."""
+        return self.node_name if "node" in vars(self) else self.requested_node
+
+    @cached_property
+    def remote_host(self) -> str | None:
+        """The target's host, or None if that is this machine."""
+        own_hosts = ["", "localhost", LOOPBACK, socket.gethostname()]
+        if self.home.exists():  # In an init job, which has no data, RABBITMQ_NODENAME names the target.
+            own_hosts += own_node_name().partition("@")[2], env.MQ_HOST or ""
+        host = self.requested_node.partition("@")[2]
+        return None if _short_host(host) in map(_short_host, own_hosts) else host
+
+    @cached_property
+    def join_key(self) -> bytes:
+        """The key that proves knowledge of the Erlang cookie to another machine."""
+        cookie = os.fsencode(self.options.get("erlang-cookie", "")).strip()
+        if key := derive_key(cookie) if cookie else read_key():
+            return key
+        raise CommandError(
+            ExitCode.UNAVAILABLE,
+            f"Error: unable to perform an operation on node '{self.requested_node}' without its Erlang cookie. Use "
+            "--erlang-cookie or, in a container, RABBITMQ_ERLANG_COOKIE or a readable ~/.erlang.cookie.",
+        )
+
+    @cached_property
+    def _attachment(self) -> tuple[Endpoint, api.Attachment] | None:
+        """The target's address and credentials, or None if the local data directory provides them."""
+        if self.remote_host is None:
+            return None
+        if ClusterConfig.path(self.home).exists():
+            config = ClusterConfig.load(self.home)
+            member = _find_member(config, self.requested_node)
+            # An init job may mount the node's volume for the cookie in it. The node is not on its loopback.
+            if member and not (member in config.local_nodes and env.MQ_CONTAINER and read_cookie()):
+                return None
+        try:
+            endpoint = locate_node(self.remote_host, self.join_key)
+            return endpoint, ControlClient.for_applicant(endpoint, self.join_key).send(api.Attach())
+        except ControlError as error:
+            error_type = CommandError if error.code == protocol.AUTH else NodeDownError
+            text = f"Error: unable to perform an operation on node '{self.requested_node}': {error.text}"
+            raise error_type(ExitCode.UNAVAILABLE, text) from error
+
     @cached_property
     def config(self) -> ClusterConfig:
+        if self._attachment is not None:
+            answer = self._attachment[1]
+            identity, pinned = (answer["cluster_id"], answer["name"]), tuple(answer["certificates"])
+            return ClusterConfig(self.home, *identity, answer["nodes"], (), host="", pinned=pinned)
         try:
             return ClusterConfig.load(self.home)
         except ConfigError as error:
@@ -83,11 +148,12 @@ class Invocation:
     def node(self) -> NodeConfig:
         """The node that ``--node`` selects, by default the first one on this machine, or any that responds."""
         requested = self.options.get("node", "rabbit@")
-        name, _, host = requested.partition("@")
-        is_local_host = host.partition(".")[0] in ("", "localhost", socket.gethostname().partition(".")[0])
-        for node in self.config.nodes:
-            if node.name == self.names.internal(requested):
-                return node
+        name = requested.partition("@")[0]
+        is_local_host = self.remote_host is None
+        if self._attachment is not None:
+            return self.config.node(self.call(api.Ping())["node"])
+        if member := self.find_member(requested):
+            return member
         # Scripts also omit the host of a local node, or spell it differently.
         for node in self.config.local_nodes if is_local_host else ():
             if name in (node.name, self.names.public(node.name).partition("@")[0]):
@@ -100,6 +166,17 @@ class Invocation:
             f"Error: unable to perform an operation on node '{requested}'. The cluster's nodes are {names}.",
         )
 
+    def require_local_node(self) -> None:
+        """Raise ``CommandError`` unless the target node runs on this machine."""
+        if self.node not in self.config.local_nodes:
+            raise failure(
+                ExitCode.UNAVAILABLE, f"{self.node_name} runs elsewhere. Run this command in its container."
+            )
+
+    def find_member(self, name: str) -> NodeConfig | None:
+        """Return the node of the target's cluster that has this name, in its own form or in RabbitMQ's."""
+        return _find_member(self.config, name)
+
     def _responding_node(self) -> NodeConfig:
         try:
             return self.config.node(self._client.send(api.Ping())["node"])
@@ -108,6 +185,9 @@ class Invocation:
 
     @cached_property
     def _client(self) -> ControlClient:
+        if self._attachment is not None:
+            endpoint, answer = self._attachment
+            return ControlClient([endpoint], bytes.fromhex(answer["key"]), client_tls(self.config))
         try:
             return ControlClient.from_config(self.config)
         except ConfigError as error:
@@ -122,20 +202,20 @@ class Invocation:
             NodeDownError: If the node did not respond.
             ControlError: If the node rejected the call.
         """
-        remaining_s = max(self._deadline - time.monotonic(), POLL_INTERVAL_S)
+        node = None if self._attachment else self.node.name
         try:
-            return self._client.send(command, node=self.node.name, timeout=remaining_s)
+            return self._client.send(command, node=node, timeout=self.remaining_s)
         except CallTimeoutError as error:
             raise NodeDownError(
                 ExitCode.TEMPORARY_FAILURE,
-                f"Error: operation on node {self.node_name} timed out: {error.text}",
+                f"Error: operation on node {self.display_name} timed out: {error.text}",
             ) from error
         except ControlError as error:
             if error.code != protocol.UNAVAILABLE:
                 raise
             raise NodeDownError(
                 ExitCode.UNAVAILABLE,
-                f"Error: unable to perform an operation on node '{self.node_name}': {error.text}",
+                f"Error: unable to perform an operation on node '{self.display_name}': {error.text}",
             ) from error
 
     def change(self, command: api.Command[api.Result]) -> api.Result:
@@ -179,6 +259,15 @@ class Invocation:
         if unknown := [column for column in selected if column not in known]:
             raise invalid_arguments(f"Info key(s) {','.join(unknown)} are not supported")
         return selected or default.split()
+
+
+def _short_host(host: str) -> str:
+    return host if is_ip_address(host) else host.lower().partition(".")[0]
+
+
+def _find_member(config: ClusterConfig, name: str) -> NodeConfig | None:
+    own_name = NodeNames.from_config(config).internal(name)
+    return next((node for node in config.nodes if node.name == own_name), None)
 
 
 def parse_json_object(text: str | bytes, code: ExitCode = ExitCode.UNAVAILABLE) -> Row:

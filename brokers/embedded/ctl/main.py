@@ -14,6 +14,7 @@ from brokers.embedded.ctl.errors import CommandError, ExitCode, failure, invalid
 from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import FORMATTERS, Message, Table, format_message, format_table, to_json
 from brokers.embedded.ctl.registry import Command, Registry
+from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.control import protocol
 from brokers.embedded.engine.control.protocol import ControlError
 
@@ -43,8 +44,8 @@ _GENERAL_OPTIONS: Final = (
         "no-table-headers",
         "help",
     ),
-    # These configure Erlang distribution. They are accepted so that existing scripts run, and have no effect.
-    *("longnames", "erlang-cookie="),
+    "erlang-cookie=",
+    "longnames",  # It has no effect, because hosts are always used as they are written.
 )
 _GENERAL_USAGE: Final = "[--node <node>] [--timeout <seconds>] [--quiet] [--silent] [--formatter <formatter>]"
 
@@ -138,10 +139,12 @@ def _execute(command: Command, invocation: Invocation) -> Iterable[str]:
         raise failure(
             ExitCode.TEMPORARY_FAILURE if is_temporary else ExitCode.UNAVAILABLE, error.text
         ) from error
+    except ConfigError as error:
+        raise failure(ExitCode.CONFIG, str(error)) from error
     except CommandError as error:
         if is_json and error.document is not None:
             raise CommandError(error.code, to_json(error.document)) from error
         raise
     if result is None:
-        result = Message(None, {"result": "ok", "node": invocation.node_name} if is_json else None)
+        result = Message(None, {"result": "ok", "node": invocation.display_name} if is_json else None)
     return format_message(result, invocation.formatter)

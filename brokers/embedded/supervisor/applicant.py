@@ -67,15 +67,20 @@ class Application:
     """
 
     def __init__(
-        self, home: Path, node: NodeConfig, discovery: Discovery, report: Callable[[str], None]
+        self,
+        home: Path,
+        node: NodeConfig,
+        discovery: Discovery,
+        report: Callable[[str], None],
+        rejoin_delay_s: float | None = None,
     ) -> None:
         self._home = home
         self._folder = home / "cluster"
         self._node = node
         self._discovery = discovery
         self._report = report
-        self._rejoin_delay_s = env.MQ_REJOIN_DELAY
-        self._status, self._reported_at = "", 0.0
+        self._rejoin_delay_s = env.MQ_REJOIN_DELAY if rejoin_delay_s is None else rejoin_delay_s
+        self.status, self._reported_at = "", 0.0
         self._poll_interval_s = MIN_POLL_INTERVAL_S
         self._state: EmptyMachine
 
@@ -161,12 +166,12 @@ class Application:
 
     def _report_status(self, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        if reason != self._status:
+        if reason != self.status:
             save_status(self._folder, reason)
             self._poll_interval_s = MIN_POLL_INTERVAL_S
         elif now - self._reported_at < REMINDER_INTERVAL_S:
             return
-        self._status, self._reported_at = reason, now
+        self.status, self._reported_at = reason, now
         self._report(reason)
 
     # -- durable state --------------------------------------------------------------------------------

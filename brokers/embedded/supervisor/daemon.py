@@ -34,8 +34,8 @@ from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import http_api
 from brokers.embedded.supervisor.admission import check_node_ports, request_admission
 from brokers.embedded.supervisor.archiver import supervise_archiver
-from brokers.embedded.supervisor.formation import Layout, run_machine
-from brokers.embedded.supervisor.home import HomeLock, check_ports, terminate_orphaned_nodes
+from brokers.embedded.supervisor.formation import run_machine
+from brokers.embedded.supervisor.home import HomeLock, Layout, check_ports, terminate_orphaned_nodes
 from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor
 

@@ -9,12 +9,12 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from brokers.embedded.engine import resolver
-from brokers.embedded.engine.config import local_address
+from brokers.embedded.engine.config import ClusterConfig, local_address
 from brokers.embedded.engine.control.client import CONNECT_TIMEOUT_S, ControlClient, Endpoint
 from brokers.embedded.engine.control.discovery import parse_answer
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.protocol import DISCOVER_METHOD, UNAVAILABLE, ControlError
-from brokers.embedded.engine.core.formation import Answer, UnresponsivePeer
+from brokers.embedded.engine.core.formation import Answer, KnownNode, Member, UnresponsivePeer
 from brokers.embedded.engine.peer_list import Peer, PeerList
 
 _T = TypeVar("_T")
@@ -33,6 +33,12 @@ async def in_daemon_thread(function: Callable[[], _T]) -> _T:
 
     threading.Thread(target=run, daemon=True).start()
     return await asyncio.wrap_future(future)
+
+
+def member_from_config(config: ClusterConfig) -> Member:
+    """Return this machine's own answer, for the time in which its node cannot give one."""
+    nodes = tuple(KnownNode(node.id, node.name, node.host, node.certificate) for node in config.nodes)
+    return Member(config.host, config.cluster_id, False, nodes)
 
 
 class Discovery:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,18 +20,17 @@ from brokers.embedded.engine.control.join_secret import JoinSecret, read_key, re
 from brokers.embedded.engine.core.formation import (
     Conflict,
     Duplicate,
-    KnownNode,
     Member,
     Removed,
     review_membership,
 )
-from brokers.embedded.engine.files import rename_durably
 from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
+from brokers.embedded.supervisor.app_control import AppControl
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
-from brokers.embedded.supervisor.discovery import Discovery
-from brokers.embedded.supervisor.home import terminate_orphaned_nodes
+from brokers.embedded.supervisor.discovery import Discovery, member_from_config
+from brokers.embedded.supervisor.home import Layout, set_data_aside, terminate_orphaned_nodes
 from brokers.embedded.supervisor.host_change import check_host_change
 from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
 from brokers.environment import env
@@ -50,16 +47,6 @@ _CLONE_ADVICE: Final = (
     "A copied volume must not run, because its node could vote twice. Start this machine with its own volume, or "
     "with an empty one and its own MQ_HOST"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Layout:
-    """This machine's requested data directory, node count, AMQP port and host, for ``ClusterConfig.ensure``."""
-
-    home: Path
-    nodes: int | None
-    amqp_port: int | None
-    host: str | None
 
 
 def forms_from_peers(home: Path) -> bool:
@@ -83,7 +70,8 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
         )
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
-    try:
+
+    async def run_app(layout: Layout) -> None:
         if peers is None or not forms_from_peers(layout.home):
             await asyncio.to_thread(check_host_change, layout.home, layout.host)
             await serve(
@@ -91,6 +79,9 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
             )
         else:
             await _Machine(layout, peers, supervisor).run(serve)
+
+    try:
+        await (AppControl(layout, supervisor, run_app).run() if env.MQ_CONTAINER else run_app(layout))
     except StopRequested:
         supervisor.report("stopped before the cluster was formed")
     finally:
@@ -181,7 +172,7 @@ class _Machine:
             )
         # Review before the node starts, because it may have a majority without the cluster: alone, or together
         # with the other nodes that a forced recovery gave up.
-        match await self._find_membership_problem(config, discovery, _member_from_config(config)):
+        match await self._find_membership_problem(config, discovery, member_from_config(config)):
             case Conflict(is_outsider=True) as conflict:
                 raise _wrong_cluster(config, conflict)
             case Removed() as removal:
@@ -207,7 +198,13 @@ class _Machine:
     async def _serve_until_removed(self, config: ClusterConfig, serve: Serve) -> Removed | None:
         serving = asyncio.create_task(serve(self._supervisor, config))
         watching = asyncio.create_task(self._watch(config))
-        await asyncio.wait([serving, watching], return_when=asyncio.FIRST_COMPLETED)
+        try:
+            await asyncio.wait([serving, watching], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:  # rabbitmqctl stop_app
+            serving.cancel()
+            watching.cancel()
+            await asyncio.wait([serving, watching])
+            raise
         if serving.done() or self._supervisor.stop_requested.is_set():
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
@@ -227,7 +224,7 @@ class _Machine:
         while True:
             me = await discovery.ask_own_node()
             if not isinstance(me, Member):
-                me = _member_from_config(config)
+                me = member_from_config(config)
             self._has_served |= me.is_serving
             skipped += 1
             if not me.is_serving or previous is not None or skipped >= REVIEWS_PER_POLL:
@@ -260,17 +257,11 @@ class _Machine:
         return review_membership(me, local_ids, self._peers.size, await discovery.ask_all())
 
     def _set_data_aside(self, removal: Removed) -> None:
-        target = self._home / f"removed-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}"
-        rename_durably(self._home / "cluster", target)
+        target = set_data_aside(self._home)
         self._supervisor.report(
             f"{removal.witness} confirms that this machine was removed from the cluster; its old data was "
             f"moved to {target}, which you can delete"
         )
-
-
-def _member_from_config(config: ClusterConfig) -> Member:
-    nodes = tuple(KnownNode(node.id, node.name, node.host, node.certificate) for node in config.nodes)
-    return Member(config.host, config.cluster_id, False, nodes)
 
 
 def _wrong_cluster(config: ClusterConfig, conflict: Conflict) -> ConfigError:

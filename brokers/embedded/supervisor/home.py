@@ -12,10 +12,12 @@ import socket
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Self
 
 from brokers.embedded.engine.config import ClusterConfig, check_home_format, cluster_bind_addresses
+from brokers.embedded.engine.files import rename_durably
 from brokers.embedded.engine.node.listeners import addresses
 from brokers.embedded.engine.node.listeners.protocol_ports import local_ports
 from brokers.embedded.engine.processes import running_nodes
@@ -29,6 +31,23 @@ _LOCK_RETRY_INTERVAL_S: Final = 0.05
 
 class HomeError(Exception):
     """MQ_HOME or a port is unavailable. The message gives the reason and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """This machine's requested data directory, node count, AMQP port and host, for ``ClusterConfig.ensure``."""
+
+    home: Path
+    nodes: int | None
+    amqp_port: int | None
+    host: str | None
+
+
+def set_data_aside(home: Path) -> Path:
+    """Rename the cluster directory of ``home``, whose nodes must have stopped, and return its new path."""
+    target = home / f"removed-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}"
+    rename_durably(home / "cluster", target)
+    return target
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,8 +22,15 @@ from brokers.embedded.supervisor import console_host, http_api
 from brokers.embedded.supervisor.archiver import supervise_archiver
 from brokers.embedded.supervisor.console import CONTAINER_STOP_TIMEOUT_S, ConsoleProcesses
 from brokers.embedded.supervisor.console_host import ConsoleElsewhere
-from brokers.embedded.supervisor.formation import Layout, run_machine
-from brokers.embedded.supervisor.home import HomeError, HomeLock, Port, check_ports, terminate_orphaned_nodes
+from brokers.embedded.supervisor.formation import run_machine
+from brokers.embedded.supervisor.home import (
+    HomeError,
+    HomeLock,
+    Layout,
+    Port,
+    check_ports,
+    terminate_orphaned_nodes,
+)
 from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor, run_together
 from brokers.environment import env

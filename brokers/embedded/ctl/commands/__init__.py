@@ -7,6 +7,7 @@ from typing import Final
 
 from brokers.embedded.ctl.commands import (
     clients,
+    clustering,
     definitions,
     health,
     links,
@@ -24,6 +25,7 @@ from brokers.embedded.ctl.registry import commands, plugin_commands
 __all__ = [
     "COMMANDS_BY_TOOL",
     "clients",
+    "clustering",
     "definitions",
     "health",
     "links",

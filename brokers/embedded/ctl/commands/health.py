@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.ctl.errors import CommandError, ExitCode, failure, invalid_arguments
-from brokers.embedded.ctl.invocation import Invocation, Row, parse_positive_integer
+from brokers.embedded.ctl.invocation import STARTUP_TIMEOUT_S, Invocation, Row, parse_positive_integer
 from brokers.embedded.ctl.listeners import read_certificate_expiry, read_listeners
 from brokers.embedded.ctl.output import Message
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
 from brokers.embedded.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 
-STARTUP_TIMEOUT_S: Final = 300
 CONNECT_TIMEOUT_S: Final = 5.0
 _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
 
@@ -68,7 +67,7 @@ def _running_message(cli: Invocation) -> tuple[bool, str]:
     )
 
 
-def _require_running(cli: Invocation) -> str:
+def require_running(cli: Invocation) -> str:
     is_serving, text = _running_message(cli)
     if not is_serving:
         raise failure(ExitCode.UNAVAILABLE, text)
@@ -112,21 +111,14 @@ def is_booting(cli: Invocation) -> Message:
 def check_running(cli: Invocation) -> Message:
     """Fail unless the node has booted and serves clients."""
     cli.announce(f"Checking if RabbitMQ is running on node {cli.node_name} ...")
-    return Message(_require_running(cli))
-
-
-@commands.add("start_app")
-def start_app(cli: Invocation) -> None:
-    """Fail unless the node is already running. It cannot be started separately from its process."""
-    cli.announce(f"Starting node {cli.node_name} ...")
-    _require_running(cli)
+    return Message(require_running(cli))
 
 
 @commands.add("node_health_check")
 def node_health_check(cli: Invocation) -> None:
     """Fail unless the node serves clients (deprecated; use check_running)."""
     cli.announce("This command is DEPRECATED. Use check_running and check_local_alarms instead.")
-    _require_running(cli)
+    require_running(cli)
 
 
 @commands.add("check_virtual_hosts")
@@ -134,7 +126,7 @@ def check_virtual_hosts(cli: Invocation) -> Message:
     """Fail unless the node serves its virtual hosts."""
     cli.announce(f"Checking if all vhosts are running on node {cli.node_name} ...")
     # A virtual host has no process of its own: it runs whenever its node does.
-    _require_running(cli)
+    require_running(cli)
     return check_passed(cli, f"Node {cli.node_name} reported all vhosts as running")
 
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from brokers.embedded.ctl.errors import ExitCode, failure, invalid_arguments
 from brokers.embedded.ctl.invocation import Invocation
+from brokers.embedded.ctl.listeners import read_listeners
 from brokers.embedded.ctl.output import Message
 from brokers.embedded.ctl.registry import plugin_commands
 from brokers.embedded.engine import RABBITMQ_VERSION
@@ -17,6 +18,7 @@ from brokers.embedded.engine.plugins import (
     BUILT_IN_PLUGINS,
     EVENT_EXCHANGE_PLUGIN,
     PROTOCOL_PLUGINS,
+    active_plugins,
     protocols_of,
 )
 from brokers.environment import env
@@ -39,6 +41,8 @@ def _read_plugins_file(cli: Invocation) -> tuple[Path, list[str]]:
 
 
 def _enabled_plugins(cli: Invocation) -> list[str]:
+    if cli.remote_host:
+        return active_plugins(listener.protocol for listener in read_listeners(cli))
     protocols = env.MQ_PROTOCOLS or protocols_of(_read_plugins_file(cli)[1])
     return [*BUILT_IN_PLUGINS, *(f"rabbitmq_{name}" for name in protocols)]
 
@@ -46,6 +50,10 @@ def _enabled_plugins(cli: Invocation) -> list[str]:
 def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
     """Add the given protocol plugins to ``enabled_plugins``, or remove them. Return the text to print."""
     changed = [name for name in cli.arguments if name in PROTOCOL_PLUGINS]
+    if changed and cli.remote_host:
+        raise failure(
+            ExitCode.SOFTWARE, f"To change {changed[0]}, run this command in the node's own container."
+        )
     path, before = _read_plugins_file(cli) if changed else (Path(), [])
     # As in RabbitMQ, disabling a plugin also disables the WebSocket plugin that depends on it.
     remaining = {name for name in before if name not in changed and name.replace("_web_", "_") not in changed}

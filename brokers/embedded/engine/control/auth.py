@@ -156,8 +156,8 @@ class ServerHandshake:
         else:
             if hello.get("invitation") == JOIN_SECRET:
                 raise auth_failed(
-                    "the two machines have different join secrets; give MQ_JOIN_SECRET_FILE the same content "
-                    "on all machines"
+                    "the two machines have different join secrets; give MQ_JOIN_SECRET_FILE, or else the "
+                    "Erlang cookie, the same content on all machines"
                 )
             raise auth_failed(
                 "the invitation's secret is wrong: paste the whole line"

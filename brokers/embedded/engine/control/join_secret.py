@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.control.protocol import auth_failed
 from brokers.environment import env
 
@@ -31,9 +32,11 @@ def read_key() -> bytes | None:
             source, secret = f"MQ_JOIN_SECRET_FILE: {path}", Path(path).read_bytes().strip()
         except OSError as error:
             raise ConfigError(f"MQ_JOIN_SECRET_FILE: cannot read {path}: {error.strerror}") from error
-    # Without peers, the cookie is often a placeholder, which must not admit any machine.
-    elif env.MQ_PEERS and (cookie := env.values.get("RABBITMQ_ERLANG_COOKIE")):
-        source, secret = "RABBITMQ_ERLANG_COOKIE", cookie.encode().strip()
+    elif env.MQ_CONTAINER and (cookie := read_cookie()):
+        source, secret = "the Erlang cookie", cookie
+    # Outside the image, ~/.erlang.cookie may belong to any Erlang program.
+    elif env.MQ_PEERS and (variable := env.values.get("RABBITMQ_ERLANG_COOKIE")):
+        source, secret = "RABBITMQ_ERLANG_COOKIE", variable.encode().strip()
     else:
         return None
     if len(secret) < MIN_SECRET_LENGTH:
@@ -41,7 +44,7 @@ def read_key() -> bytes | None:
             f"{source} must hold at least {MIN_SECRET_LENGTH} characters, not {len(secret)}; create a secret "
             "with: openssl rand -hex 32"
         )
-    return _derive_key(secret)
+    return derive_key(secret)
 
 
 def require_key() -> bytes:
@@ -53,7 +56,8 @@ def require_key() -> bytes:
 
 
 @lru_cache(maxsize=1)
-def _derive_key(secret: bytes) -> bytes:
+def derive_key(secret: bytes) -> bytes:
+    """Return the handshake key for a join secret."""
     # The salt is fixed because machines that have never met must derive the same key.
     return hashlib.scrypt(secret, salt=b"mqconsole join secret, version 1", n=2**14, r=8, p=1, dklen=32)
 

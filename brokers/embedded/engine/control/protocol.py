@@ -49,6 +49,8 @@ WATCH: Final = "watch"
 JOIN_METHOD: Final = "join"
 DISCOVER_METHOD: Final = "discover"
 ATTACH_METHOD: Final = "attach"
+APP_METHOD: Final = "manage_app"
+"""The only method of a supervisor. See ``app_requests``."""
 ATTACH_INTERVAL_S: Final = 2.0
 """The interval at which a console without local nodes attaches again, to refresh members and credentials."""
 JOIN_SECRET: Final = "join-secret"  # noqa: S105  A name, not a secret.
@@ -63,7 +65,7 @@ SITE_REHEARSAL: Final = "site-rehearsal"
 """The invitation IDs of the other site of a pair, of an invited cluster, and of a cluster that copies a standby."""
 _COPY_METHODS: Final = ("site_definitions", "site_open", "site_read")
 INVITATION_METHODS: Final = {
-    JOIN_SECRET: (JOIN_METHOD, DISCOVER_METHOD, ATTACH_METHOD),
+    JOIN_SECRET: (JOIN_METHOD, DISCOVER_METHOD, ATTACH_METHOD, APP_METHOD),
     SITE: (
         *_COPY_METHODS,
         "site_exchange",

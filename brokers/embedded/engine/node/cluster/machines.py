@@ -329,11 +329,14 @@ class Machines(Api):
                 await self._commit(commands.RemoveNode(node))
         except ControlError as error:
             if not departed:
-                _log.error("could not place all replicas on the new machine: %s; add them manually", error)
+                _log.warning("could not place all replicas on the new machine yet: %s; will retry", error)
             # Otherwise another node has finished the replacement (``resume_pending``).
             elif departed & self._state.nodes.keys():
                 _log.warning("could not replace a lost machine yet: %s; will retry", error)
             await asyncio.sleep(RETRY_DELAY_S)
+            # A cluster of two has no majority while one node restarts, as entry points do right after a join.
+            if not departed and new_node in self._state.nodes:
+                self._start_placement(new_node, departed)
 
     def resume_pending(self) -> None:
         """Disconnect removed nodes whose votes are no longer needed, and resume replacements of lost machines.
@@ -368,7 +371,14 @@ class Machines(Api):
                 continue
             size = group_size(requested_group_size(info.arguments), len(state.nodes.keys() - set(departed)))
             remaining = [node for node in info.replicas if node not in departed]
-            replicas = improve_spread(remaining, max(size, len(info.replicas)), [new_node], state.domains)
+            # A concurrent join may have overwritten the replica of a node whose own placement has finished.
+            others = (
+                sorted(addressable_nodes(state).keys() - state.draining - departed)
+                if len(remaining) < size
+                else []
+            )
+            candidates = [new_node] if new_node not in remaining else others
+            replicas = improve_spread(remaining, max(size, len(info.replicas)), candidates, state.domains)
             if replicas == info.replicas:
                 continue
             changed = True
