@@ -40,8 +40,8 @@ COPY . .
 RUN python -m hatchling build --target wheel \
     && pip install --quiet --no-cache-dir --no-index --no-deps --no-warn-script-location --root /staging dist/*.whl \
     && sh deploy/install-rabbitmq-tools.sh /usr/local/bin/python /staging/usr/local/bin \
-    && install -m 755 deploy/entrypoint.py /staging/usr/local/bin/docker-entrypoint.sh \
-    && ln -s docker-entrypoint.sh /staging/usr/local/bin/rabbitmq-server
+    && install -m 755 deploy/docker-entrypoint.sh /staging/usr/local/bin/ \
+    && install -m 755 deploy/rabbitmq-server.sh /staging/usr/local/bin/rabbitmq-server
 # Health checks and derived Dockerfiles name these paths of RabbitMQ's image.
 RUN mkdir -p /staging/opt/rabbitmq/plugins \
     && ln -s /usr/local/bin /staging/opt/rabbitmq/sbin \
@@ -89,6 +89,9 @@ RUN apt-get -qq update \
     && apt-get -qq install -y --no-install-recommends netcat-openbsd wget >/dev/null \
     && apt-get clean \
     && rm -r /var/lib/apt/lists/*
+# In the Alpine variant, the user rabbitmq is 100:101. Each of the two users can read the files of the other's group.
+RUN groupadd --non-unique --gid 101 --users rabbitmq rabbitmq-alpine \
+    && useradd --system --non-unique --uid 100 --gid 101 --groups rabbitmq --home-dir /var/lib/rabbitmq rabbitmq-alpine
 ENV HOME=/var/lib/rabbitmq \
     MQ_ALLOWED_HOSTS=* \
     MQ_BROKER_SIGN_IN=yes \

@@ -83,6 +83,8 @@ class Broker(Section):
     for all of them. A [console without nodes](machines.md#run-the-console-without-nodes) attaches to them."""
     MQ_CLUSTER_SIZE = Variable(integer(1, MAX_NODES), None, "the length of MQ_PEERS")
     """The number of machines behind the one DNS name in `MQ_PEERS`"""
+    MQ_MERGE_PEER_LISTS = Variable(BOOLEAN, False, "set automatically", is_internal=True)
+    """Set for RabbitMQ's [node lists](cluster-formation.md#use-a-partial-node-list), which may be incomplete"""
     MQ_JOIN_SECRET_FILE = Variable(PATH, "")
     """File with the [join secret](cluster-formation.md#protect-and-change-the-join-secret)"""
     MQ_REJOIN_DELAY = Variable(integer(0, MAX_REJOIN_DELAY_S), 120, is_internal=True)
@@ -466,6 +468,10 @@ class Environment(
     Telemetry,
 ):
     """Typed access to all of mqconsole's environment variables, as in ``env.MQ_NODES``."""
+
+    def is_set_directly(self, name: str) -> bool:
+        """Return whether the variable ``name`` is set, and was not derived from RabbitMQ's configuration."""
+        return bool(self.text(name)) and name not in (self.MQ_CONFIG_APPLIED or ())
 
 
 env: Final = Environment()

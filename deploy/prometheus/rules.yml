@@ -427,6 +427,24 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} logins to {{ $labels.cluster }} fail per second."
           runbook_url: https://mq.example.org/runbooks/authentication-failures/
+      - alert: MqconsoleRemoteGuest
+        expr: mqconsole_remote_guest > 0
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: remote-guest
+        annotations:
+          summary: "Anyone who can reach {{ $labels.cluster }} can log in as guest. Change the password, or delete the user."
+          runbook_url: https://mq.example.org/runbooks/remote-guest/
+      - alert: MqconsoleShortCookie
+        expr: mqconsole_short_cookie > 0
+        keep_firing_for: 1m
+        labels:
+          severity: warning
+          rule: short-cookie
+        annotations:
+          summary: "The Erlang cookie of {{ $labels.cluster }} is short enough to guess. Replace it on all nodes."
+          runbook_url: https://mq.example.org/runbooks/short-cookie/
       - alert: MqconsoleCertificateExpiry
         expr: mqconsole_node_certificate_valid_seconds < 14 * 86400
         labels:

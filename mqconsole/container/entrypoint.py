@@ -9,14 +9,14 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.embedded.engine.node.resource_limits import available_memory
-from brokers.environment import env
+from brokers.embedded.engine.secret_files import SECRET_VARIABLES
+from brokers.environment import Environment, env
 from mqconsole import paths
-from mqconsole.container import process, volume
+from mqconsole.container import process, users, volume
 
-DEFAULT_UID: Final = 999
-DEFAULT_GID: Final = 999
 RABBITMQ_SERVER: Final = "rabbitmq-server"
 DETACHED: Final = "-detached"
 SERVER_COMMANDS: Final = (["run"], ["demo"], ["cluster", "run"], ["console", "run"])
@@ -37,8 +37,7 @@ class StartRefused(Exception):
 
 def main() -> int:
     """Run the container's command, and return its exit code."""
-    name, *arguments = sys.argv
-    command = [RABBITMQ_SERVER, *arguments] if Path(name).name == RABBITMQ_SERVER else arguments
+    command = sys.argv[1:]
     try:
         command, is_detached = resolve_command(command)
         if _is_server(command):
@@ -103,7 +102,7 @@ def _prepare_server(command: list[str]) -> None:
         raise StartRefused(
             f"UID {os.geteuid()} cannot use {home}: {error.strerror}. Mount a writable volume there, and give it "
             f"to this user: run 'chown -R {os.geteuid()}' on the host, set fsGroup in Kubernetes, or start the "
-            f"container as root with the default capabilities, so that it can give it to UID {DEFAULT_UID}."
+            f"container as root with the default capabilities, so that it can give it to UID {users.DEFAULT.uid}."
         ) from error
     process.adapt_to_container()
     if command[1] == "console":
@@ -129,23 +128,45 @@ def choose_console_mode(memory_bytes: int) -> str:
 
 
 def _drop_root(home: Path) -> None:
-    """Make the default user the owner of ``home``, and switch from root to that user, as RabbitMQ's image does."""
+    """Make the server's user the owner of ``home``, and switch from root to that user, as RabbitMQ's image does."""
+    uid, gid = users.choose_user(_list_configured_paths(home))
     try:
         try:
-            volume.change_owner(home, DEFAULT_UID, DEFAULT_GID)
+            volume.change_owner(home, uid, gid)
         except OSError as error:
             # Without CAP_DAC_OVERRIDE, root cannot enter a directory that the user already owns.
-            if not home.exists() or home.stat().st_uid != DEFAULT_UID:
+            if not home.exists() or home.stat().st_uid != uid:
                 raise
             _warn(f"cannot set the owner of the files in {home}: {error}")
         try:
             # Deployments also put private files next to the data, such as the Erlang cookie and TLS keys.
-            volume.change_owner(volume.VOLUME, DEFAULT_UID, DEFAULT_GID)
+            volume.change_owner(volume.VOLUME, uid, gid)
         except OSError as error:
             _warn(f"cannot set the owner of all files in {volume.VOLUME}: {error}")
-        process.switch_user(DEFAULT_UID, DEFAULT_GID)
+        process.switch_user(uid, gid)
     except OSError as error:
         _warn(f"running as root, because the user cannot be changed: {error}")
+
+
+def _list_configured_paths(home: Path) -> list[Path]:
+    """Return the files and directories that the server reads, except those that it gets with the volume."""
+    configuration = rabbitmq_conf.load(os.environ, home)  # The server reports its errors.
+    values = {name: setting.value for name, setting in configuration.settings.items()} | dict(os.environ)
+    names = {*paths.PATH_VARIABLES, *(f"{name}_FILE" for name in SECRET_VARIABLES)} - {
+        "MQ_HOME",
+        "MQ_BACKUPS",
+    }
+    files = [Path(values[name]) for name in names if values.get(name)]
+    files += [*configuration.files, volume.VOLUME / ".erlang.cookie"]
+    if definitions := Environment(values).MQ_DEFINITIONS:
+        files += Path(definitions).glob("*")
+    resolved = [Path(os.path.realpath(file)) for file in files]
+    return [
+        path
+        for file in resolved
+        for path in (file, *file.parents)
+        if not (path.is_relative_to(volume.VOLUME) and os.access(path, os.W_OK))
+    ]
 
 
 def _warn(text: str) -> None:
@@ -166,3 +187,7 @@ def _prepare_home(home: Path) -> None:
         if HomeLock.holder(home) is None:
             shutil.rmtree(directory)
     directory.mkdir(mode=0o700, exist_ok=True)
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -11,6 +11,7 @@ from typing import Final
 
 from brokers.environment import env
 from mqconsole import paths
+from mqconsole.container import users
 
 USER_NAME: Final = "rabbitmq"
 SERVICE_LINK: Final = re.compile(
@@ -47,7 +48,7 @@ def remove_service_links(environment: MutableMapping[str, str]) -> None:
 
 def switch_user(uid: int, gid: int) -> None:
     """Give up root permanently, but keep added groups, such as Kubernetes's fsGroup."""
-    os.setgroups([group for group in os.getgroups() if group != 0])
+    os.setgroups(sorted({*os.getgroups(), *users.GROUPS} - {0}))
     os.setgid(gid)
     os.setuid(uid)
 

@@ -59,9 +59,15 @@ def change_owner(home: Path, uid: int, gid: int) -> None:
             give(parent)
     give(home.resolve())
     # With descriptors, a directory that is replaced by a link during the walk is not followed either.
+    first_error = None
     for _, directories, files, descriptor in os.fwalk(home.resolve()):
         for name in (*directories, *files):
-            give(name, descriptor)
+            try:
+                give(name, descriptor)
+            except OSError as error:  # A read-only mount must not leave the remaining files unreadable.
+                first_error = first_error or error
+    if first_error is not None:
+        raise first_error
 
 
 def _relocated_data_dirs(environment: Mapping[str, str]) -> Iterator[Path]:

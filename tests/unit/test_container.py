@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.node.resource_limits import ResourceLimits, available_memory
+from brokers.embedded.supervisor.config_check import check_configuration
+from mqconsole.container import users
 from mqconsole.container.entrypoint import StartRefused, choose_console_mode, resolve_command
 from mqconsole.container.process import remove_service_links
 from mqconsole.container.volume import change_owner, find_rabbitmq_data, locate_home
@@ -30,6 +33,7 @@ def derive(home: Path, conf: str = "", **environment: str) -> dict[str, str]:
         ("", {"RABBITMQ_DEFAULT_USER": "guest"}, "none"),
         ("", {"RABBITMQ_DEFAULT_USER": "shop", "RABBITMQ_DEFAULT_PASS": "secret"}, None),
         ("", {"MQ_PEERS": "a,b,c"}, None),
+        ("", {"RABBITMQ_SERVER_START_ARGS": "-rabbit cluster_nodes [rabbit@a,rabbit@b]"}, "none"),
         ("", {"MQ_LOOPBACK_USERS": "guest"}, None),
         ("", {"MQ_CONTAINER": ""}, None),
         ("loopback_users.guest = true", {}, "guest"),
@@ -39,6 +43,49 @@ def test_guest_is_remote_only_by_default(
     tmp_path: Path, conf: str, environment: dict[str, str], loopback_users: str | None
 ) -> None:
     assert derive(tmp_path, conf, **environment).get("MQ_LOOPBACK_USERS") == loopback_users
+
+
+def test_weak_credentials_get_warnings_but_the_own_settings_stay_strict(tmp_path: Path) -> None:
+    (tmp_path / "rabbitmq.conf").write_text("cluster_formation.classic_config.nodes.1 = rabbit@first")
+    (tmp_path / ".erlang.cookie").write_text("12345")
+    settings = {"MQ_CONTAINER": "yes", "HOME": str(tmp_path)}
+
+    def check(**variables: str) -> tuple[bool, str]:
+        lines: list[str] = []
+        with patch.dict(os.environ, settings | variables, clear=True):
+            return check_configuration(tmp_path, lines.append), "\n".join(lines)
+
+    is_valid, output = check()
+    assert is_valid
+    assert "warning: the Erlang cookie has fewer than 16" in output
+    assert "warning: guest may log in from other machines" in output
+    for variables in ({"MQ_PEERS": "a,b"}, {"MQ_JOIN_SECRET_FILE": str(tmp_path / ".erlang.cookie")}):
+        is_valid, output = check(**variables)
+        assert not is_valid
+        assert "at least 16 characters" in output
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize(
+    ("owner", "mode", "expected"),
+    [
+        ((100, 101), 0o600, users.ALPINE),
+        ((100, 0), 0o640, users.ALPINE),
+        ((100, 101), 0o640, users.DEFAULT),
+        ((100, 101), 0o644, users.DEFAULT),
+        ((0, 0), 0o600, users.DEFAULT),
+    ],
+)
+def test_the_server_runs_as_the_user_that_can_read_its_files(
+    tmp_path: Path, owner: tuple[int, int], mode: int, expected: users.User
+) -> None:
+    mounted, copied = tmp_path / "key.pem", tmp_path / "rabbitmq.conf"
+    for path, ids, permissions in ((mounted, owner, mode), (copied, users.DEFAULT, 0o400)):
+        path.touch()
+        path.chmod(permissions)
+        os.chown(path, *ids)
+    assert users.choose_user([mounted, copied, tmp_path / "missing"]) == expected
+    assert (mounted.stat().st_uid, copied.stat().st_uid) == (owner[0], expected.uid)
 
 
 def test_a_configured_listener_replaces_only_its_own_default(tmp_path: Path) -> None:

@@ -79,3 +79,13 @@ def with_loopback(addresses: Iterable[IPv4Address | IPv6Address]) -> tuple[str, 
         address for address in requested if address.is_unspecified or address.version not in wildcard_versions
     )
     return tuple(dict.fromkeys(map(str, served)))
+
+
+def is_own_host(host: str) -> bool:
+    """Return whether ``host`` resolves to an IPv4 address of this machine. This blocks during the lookup."""
+    try:
+        with socket.socket() as probe:
+            probe.bind((host, 0))
+    except OSError:
+        return False
+    return True

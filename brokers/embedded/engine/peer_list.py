@@ -31,6 +31,8 @@ class PeerList:
 
     peers: tuple[Peer, ...]
     size: int
+    is_partial: bool = False
+    """True if the list may omit machines, including this one. The lists of the peers then complete it."""
 
     @property
     def is_discovery_name(self) -> bool:
@@ -41,7 +43,7 @@ class PeerList:
 def configured_peers(environment: Mapping[str, str] = os.environ) -> PeerList | None:
     """Return the peer list, or None if ``MQ_PEERS`` is unset. Raise ``ConfigError`` if it is invalid."""
     env = Environment(environment)
-    peers, size = tuple(map(_parse_peer, env.MQ_PEERS)), env.MQ_CLUSTER_SIZE
+    peers, size = tuple(map(parse_peer, env.MQ_PEERS)), env.MQ_CLUSTER_SIZE
     if not peers:
         if size:
             raise ConfigError("MQ_CLUSTER_SIZE requires MQ_PEERS; set it to the DNS name of the machines")
@@ -56,10 +58,11 @@ def configured_peers(environment: Mapping[str, str] = os.environ) -> PeerList | 
             f"MQ_CLUSTER_SIZE is {size}, but MQ_PEERS lists {len(peers)}; list every machine, or one DNS "
             "name that resolves to all of them"
         )
-    return PeerList(peers, size)
+    return PeerList(peers, size, env.MQ_MERGE_PEER_LISTS)
 
 
-def _parse_peer(entry: str) -> Peer:
+def parse_peer(entry: str) -> Peer:
+    """Parse ``host[:port]``. Raise ``ConfigError`` if it is invalid."""
     host, port = entry, None
     if match := _ENTRY.fullmatch(entry):  # An IPv6 address without brackets does not match.
         host, port = match["ipv6"] or match["host"], int(match["port"]) if match["port"] else None

@@ -33,6 +33,13 @@ BUILT_IN_PLUGINS: Final = (
 """``rabbitmq_sharding`` is absent: its exchange type ``x-modulus-hash`` is built in, but its policies are not."""
 PROTOCOL_PLUGINS: Final = ("rabbitmq_mqtt", "rabbitmq_web_mqtt", "rabbitmq_stomp", "rabbitmq_web_stomp")
 """The plugins for MQTT and STOMP. They open ports, so they are disabled by default."""
+TRUST_STORE_PLUGIN: Final = "rabbitmq_trust_store"
+"""Restricts TLS clients to a list of certificates. It is not available."""
+
+
+def affects_authentication(plugin: str) -> bool:
+    """Return whether ``plugin`` decides which clients may log in, so that it is not safe to ignore."""
+    return "_auth_" in plugin or plugin == TRUST_STORE_PLUGIN
 
 
 def protocols_of(plugins: Container[str]) -> list[str]:

@@ -40,6 +40,10 @@ from brokers.environment import env
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0
 JOIN_RETRY_INTERVAL_S: Final = 2.0
+MEMBER_CONTACT_TIMEOUT_S: Final = 8.0
+"""How long a machine that lists only itself waits before it founds a cluster. If it has lost its volume, the
+members call within this time (see ``formation.REVIEW_INTERVAL_S``), and it joins them instead.
+"""
 REMINDER_INTERVAL_S: Final = 60.0
 """An unchanged reason for waiting is reported again after this time."""
 
@@ -92,7 +96,13 @@ class Application:
             tls = machine_keys.TlsContexts(self._folder, [self._state.machine.certificate])
             # The random key matches no client, so only the join secret is accepted.
             keyring = Keyring(secrets.token_bytes(SECRET_BYTES), ())
-            control = ControlServer(self, keyring, tls=tls, lookup_secret=self._lookup_secret)
+            control = ControlServer(
+                self,
+                keyring,
+                tls=tls,
+                lookup_secret=self._lookup_secret,
+                on_invited=self._discovery.add_caller,
+            )
             try:
                 server = await port.listen(
                     self._node.host, self._node.peer, {auth.CONTROL: control.accept}, dict, tls
@@ -107,10 +117,20 @@ class Application:
 
     async def _apply_with_current_key(self) -> None:
         discovery = self._discovery
+        if discovery.peers.is_partial and [peer.host for peer in discovery.peers.peers] == [self._node.host]:
+            self._report_status(
+                "the node list names only this machine; checking whether a cluster contacts it"
+            )
+            await asyncio.sleep(MEMBER_CONTACT_TIMEOUT_S)
         for attempt in count():
-            answers = await discovery.ask_all()
+            if discovery.peers.is_partial:
+                me, size, answers = formation.merge_peer_lists(
+                    self._state, await discovery.ask_transitively()
+                )
+            else:
+                me, size, answers = self._state, discovery.peers.size, await discovery.ask_all()
             action = formation.decide(
-                *(self._state, discovery.peers.size, answers, uuid.uuid4().hex, self._rejoin_delay_s),
+                *(me, size, answers, uuid.uuid4().hex, self._rejoin_delay_s),
                 is_discovery_name=discovery.uses_discovery_name,
             )
             match action:

@@ -19,12 +19,14 @@ from brokers.embedded.engine.config import (
     ConfigError,
     NodeConfig,
 )
+from brokers.embedded.engine.control.join_secret import SHORT_COOKIE_WARNING, is_secret_short, require_key
 from brokers.embedded.engine.management.dry_run import check_definitions
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, read_definitions
 from brokers.embedded.engine.node.listeners.amqp import ListenerConfig
 from brokers.embedded.engine.node.listeners.tls import TlsCertificates
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.http_api.server.settings import Settings
+from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
@@ -42,6 +44,7 @@ def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
     configuration = rabbitmq_conf.load(os.environ, home)
     configuration.errors += file_errors
     os.environ.update({name: setting.value for name, setting in configuration.settings.items()})
+    os.environ[rabbitmq_conf.APPLIED] = ",".join(configuration.settings)
     warnings = list(configuration.warnings)
     errors = configuration.errors or list(dict.fromkeys(_check_variables(home, warnings.append)))
     write(f"Files: {', '.join(map(str, configuration.files)) or 'none'}\n")
@@ -67,7 +70,7 @@ def _describe_settings(
     }
     configurable = {rule.variable for rule in RULES}
     for name, variable in VARIABLES.items():
-        if value := env.text(name):
+        if name != rabbitmq_conf.APPLIED and (value := env.text(name)):
             # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password.
             shown = MASK if variable.is_secret else _URL_PASSWORD.sub(rf"\1{MASK}", value)
             yield name, shown, sources.get(name, "environment")
@@ -83,6 +86,7 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
         lambda: _check_amqp_listeners(_next_cluster(home)),
         lambda: _check_http_listeners(_next_cluster(home)),
         DefaultAccess.from_environment,
+        lambda: _check_credentials(home, warn),
         lambda: asyncio.run(check_definitions(read_definitions(), warn, has_cluster=has_cluster)),
     )
     for check in checks:
@@ -90,6 +94,21 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
             check()
         except ConfigError as error:
             yield str(error)
+
+
+def _check_credentials(home: Path, warn: Callable[[str], None]) -> None:
+    if is_secret_short():
+        warn(SHORT_COOKIE_WARNING)
+    if forms_from_peers(home):
+        require_key()
+    if "guest" not in env.MQ_LOOPBACK_USERS and (
+        env.MQ_DEFINITIONS or (env.MQ_DEFAULT_USER == env.MQ_DEFAULT_PASSWORD == "guest")
+    ):
+        warn(
+            "guest may log in from other machines. Unless its default password was changed, anyone who can reach "
+            "this broker can log in. Set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS, or restrict guest with "
+            "loopback_users.guest = true"
+        )
 
 
 def _next_cluster(home: Path) -> ClusterConfig:

@@ -14,8 +14,9 @@ from brokers.embedded.engine.control.client import CONNECT_TIMEOUT_S, ControlCli
 from brokers.embedded.engine.control.discovery import parse_answer
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.protocol import DISCOVER_METHOD, UNAVAILABLE, ControlError
-from brokers.embedded.engine.core.formation import Answer, UnresponsivePeer
-from brokers.embedded.engine.peer_list import Peer, PeerList
+from brokers.embedded.engine.core.formation import Answer, EmptyMachine, Member, UnresponsivePeer
+from brokers.embedded.engine.peer_list import Peer, PeerList, parse_peer
+from brokers.environment import MAX_NODES
 
 _T = TypeVar("_T")
 
@@ -45,6 +46,13 @@ class Discovery:
         self._port = port
         self.endpoints: dict[str, Endpoint] = {}
         """The endpoint of each address in the latest result of ``ask_all``."""
+        self._callers: set[Peer] = set()
+        self._unlisted_members: set[Peer] = set()
+
+    def add_caller(self, address: str) -> None:
+        """Record the address of a client that knows the join secret. It may be a member that the list omits."""
+        if self.peers.is_partial and len(self._callers) < MAX_NODES:
+            self._callers.add(Peer(address, self._port))
 
     @property
     def settings(self) -> str:
@@ -56,7 +64,8 @@ class Discovery:
     def uses_discovery_name(self) -> bool:
         """True if the only entry can stand for several machines, even if the expected size is 1."""
         first, *others = self.peers.peers
-        return self.peers.is_discovery_name or (not others and first.host != self._me.host)
+        is_other_host = not others and first.host != self._me.host
+        return self.peers.is_discovery_name or (is_other_host and not self.peers.is_partial)
 
     async def ask_all(self) -> dict[str, Answer]:
         """Ask all peers concurrently whether they belong to a cluster, and return the responses by address."""
@@ -73,6 +82,24 @@ class Discovery:
         self.endpoints = {str(peer): self._endpoint(peer) for peer in sorted(targets, key=str)}
         answers = await asyncio.gather(*map(self._ask, self.endpoints.values()))
         return dict(zip(self.endpoints, answers, strict=True))
+
+    async def ask_transitively(self) -> dict[str, Answer]:
+        """Like ``ask_all``, but also ask the members that have called, and the peers that empty machines list."""
+        callers, self._callers = [*self._callers], set()
+        for caller, answer in zip(callers, await asyncio.gather(*map(self.ask, callers)), strict=True):
+            if isinstance(answer, Member):
+                self._unlisted_members.add(caller)  # If it falls silent, it still prevents a new cluster.
+        answers: dict[str, Answer] = {}
+        peers = {
+            Peer(host, port or self._port) for host, port in (*self.peers.peers, *self._unlisted_members)
+        }
+        while unasked := {str(peer): self._endpoint(peer) for peer in peers if str(peer) not in answers}:
+            self.endpoints |= unasked
+            answers |= zip(unasked, await asyncio.gather(*map(self._ask, unasked.values())), strict=True)
+            for answer in answers.values():
+                if isinstance(answer, EmptyMachine):
+                    peers.update(map(parse_peer, answer.settings.partition(" ")[0].split(",")))
+        return answers
 
     async def ask(self, peer: Peer) -> Answer:
         return await self._ask(self._endpoint(peer))

@@ -18,7 +18,13 @@ from brokers.embedded.engine.config import (
     NodeConfig,
     normalize_host,
 )
-from brokers.embedded.engine.control.join_secret import JoinSecret, read_key, require_key
+from brokers.embedded.engine.control.join_secret import (
+    SHORT_COOKIE_WARNING,
+    JoinSecret,
+    is_secret_short,
+    read_key,
+    require_key,
+)
 from brokers.embedded.engine.core.formation import (
     Conflict,
     Duplicate,
@@ -28,7 +34,7 @@ from brokers.embedded.engine.core.formation import (
     review_membership,
 )
 from brokers.embedded.engine.files import rename_durably
-from brokers.embedded.engine.hosts import is_ip_address
+from brokers.embedded.engine.hosts import is_ip_address, is_own_host
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
@@ -41,7 +47,7 @@ from brokers.environment import env
 REVIEW_INTERVAL_S: Final = 2.0
 """The interval between membership checks. It exceeds the time for which a dead process appears connected."""
 REVIEWS_PER_POLL: Final = 5
-"""While the local node serves clients, only one in this many membership checks asks the peers."""
+"""While all nodes are connected, only one in this many membership checks asks the peers."""
 
 Serve = Callable[[Supervisor, ClusterConfig], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""
@@ -76,13 +82,15 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
     The caller must hold the lock on the home. Raises ConfigError, HomeError or the errors of ``serve``.
     """
     peers = configured_peers()
-    if peers is not None and "guest" not in env.MQ_LOOPBACK_USERS:
+    if env.is_set_directly("MQ_PEERS") and "guest" not in env.MQ_LOOPBACK_USERS:
         raise ConfigError(
             "with MQ_PEERS, the user guest must not connect from other machines: add guest to "
             "MQ_LOOPBACK_USERS (loopback_users), and set MQ_DEFAULT_USER and MQ_DEFAULT_PASSWORD"
         )
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
+    if is_secret_short():
+        supervisor.report(f"warning: {SHORT_COOKIE_WARNING}")
     try:
         if peers is None or not forms_from_peers(layout.home):
             await asyncio.to_thread(check_host_change, layout.home, layout.host)
@@ -116,10 +124,13 @@ class _Machine:
         if host is None and self._peers.is_discovery_name:
             host = socket.getfqdn()
         elif host is None:
-            label = socket.gethostname().lower().partition(".")[0]
+            own_name = env.values.get("RABBITMQ_NODENAME", "").partition("@")[2] or socket.gethostname()
+            label = own_name.lower().partition(".")[0]
             matches = [peer.host for peer in self._peers.peers if peer.host.partition(".")[0] == label]
             if len(matches) == 1:
                 host = matches[0]
+            elif self._peers.is_partial:
+                host = next((peer.host for peer in self._peers.peers if is_own_host(peer.host)), own_name)
             elif ClusterConfig.path(self._home).exists():
                 stored = ClusterConfig.load(self._home)
                 stored.require_local_nodes()
@@ -230,7 +241,8 @@ class _Machine:
                 me = _member_from_config(config)
             self._has_served |= me.is_serving
             skipped += 1
-            if not me.is_serving or previous is not None or skipped >= REVIEWS_PER_POLL:
+            is_complete = me.is_serving and all(node.connected_boot for node in me.nodes)
+            if not is_complete or previous is not None or skipped >= REVIEWS_PER_POLL:
                 skipped = 0
                 verdict = await self._find_membership_problem(config, discovery, me)
                 match verdict:

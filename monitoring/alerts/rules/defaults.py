@@ -253,6 +253,17 @@ _BUILTIN_RULES: Final = (
         message=_("Logins are failing at {value}. Check the credentials of the users in the node logs."),
     ),
     _builtin(
+        "remote-guest", "cluster", "remote_guest", threshold=0, keep_firing=MINUTE,
+        name=_("Remote guest login with the default password"),
+        description=_("Anyone who can reach the broker can log in as guest with the default password."),
+        message=_("Anyone who can reach the broker can log in as guest. Change the password, or delete the user."),
+    ),
+    _builtin(
+        "short-cookie", "cluster", "short_cookie", threshold=0, keep_firing=MINUTE, name=_("Short Erlang cookie"),
+        description=_("Anyone who guesses the Erlang cookie can join the cluster and read all its data."),
+        message=_("The Erlang cookie is short enough to guess. Replace it with a random one on all nodes."),
+    ),
+    _builtin(
         "certificate-expiry", "node", "certificate_days", comparison="below", threshold=14,
         clear_threshold=15, name=_("TLS certificate expiring"),
         description=_("A node's TLS certificate is about to expire. Clients that verify it will then fail to "

@@ -266,10 +266,15 @@ def test_quorum_check_and_drain(cluster: Cluster) -> None:
     )
 
 
-def test_plugins_can_be_enabled_only_if_built_in(tmp_path: Path) -> None:
+def test_a_missing_plugin_is_ignored_unless_it_affects_authentication(tmp_path: Path) -> None:
     ctl = Ctl(tmp_path)
     assert ctl.run("enable --offline rabbitmq_management", "rabbitmq-plugins").code == 0
-    assert ctl.run("enable rabbitmq_management rabbitmq_stream", "rabbitmq-plugins").code == 70
+    ignored = ctl.run("enable rabbitmq_stomp rabbitmq_stream", "rabbitmq-plugins")
+    assert (ignored.code, "does not provide rabbitmq_stream" in ignored.stderr) == (0, True)
+    assert ctl.run("is_enabled --offline rabbitmq_stomp", "rabbitmq-plugins").code == 0
+    assert ctl.run("is_enabled --offline rabbitmq_stream", "rabbitmq-plugins").code == 69
+    for plugin in ("rabbitmq_auth_backend_ldap", "rabbitmq_trust_store"):
+        assert ctl.run(f"enable rabbitmq_mqtt {plugin}", "rabbitmq-plugins").code == 70
     assert ctl.run("is_enabled rabbitmq_mqtt", "rabbitmq-plugins").code == 69
     assert ctl.run("list -q -e -m mq_prom", "rabbitmq-plugins").stdout == "rabbitmq_prometheus\n"
 

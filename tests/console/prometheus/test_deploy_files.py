@@ -50,6 +50,8 @@ COLLECTOR_METRICS = (
     "duplicate_client_ids",
     "expired_queue_messages",
     "planned_restart",
+    "remote_guest",
+    "short_cookie",
     "unroutable_rate",
     "site_blocked",
     "site_rolled_back_queues",

@@ -170,6 +170,7 @@ class World:
         self.clusters: dict[str, dict[str, str]] = {}
         """The certificate of each admitted host, by cluster ID."""
         self.has_faults = True
+        self.merges_lists = False
         self._isolated: set[str] = set()
 
     def _new_volume(self, host: str) -> EmptyMachine:
@@ -202,9 +203,16 @@ class World:
         elif machine.unasked:
             peer = machine.unasked.pop()
             machine.answers[peer] = self._ask(host, peer)
+            if self.merges_lists and isinstance(machine.answers[peer], EmptyMachine):
+                machine.unasked += sorted(set(self.lists[peer]) - {*machine.answers, *machine.unasked})
         else:
             cluster_id = f"cluster-{next(self._serials)}"
-            machine.action = formation.decide(me, SIZE, machine.answers, cluster_id, DELAY_S)
+            view = (
+                formation.merge_peer_lists(me, machine.answers)
+                if self.merges_lists
+                else (me, SIZE, machine.answers)
+            )
+            machine.action = formation.decide(*view, cluster_id, DELAY_S)
             machine.unasked = None
 
     def _look_up(self, host: str) -> list[str]:
@@ -230,7 +238,7 @@ class World:
             case Promise(plan):
                 machine.volume = replace(me, promise=plan)
             case CreateCluster(plan):
-                assert len({founder.host for founder in plan.founders}) == SIZE
+                assert self.merges_lists or len({founder.host for founder in plan.founders}) == SIZE
                 self.clusters[plan.cluster_id] = {
                     founder.host: founder.certificate for founder in plan.founders
                 }
@@ -267,6 +275,27 @@ def test_machines_behind_one_unreliable_dns_name_form_exactly_one_cluster(hosts:
         world.run(world.random.randrange(2000))
         world.settle()
         assert len(world.clusters) == 1, seed
+
+
+@pytest.mark.parametrize(
+    ("lists", "volume_loss"),
+    [
+        ("a a a", 0.0),
+        ("c c c", 0.0),
+        ("a a ab", 0.0),
+        ("b a a", 0.0),
+        ("bc ac ab", 0.01),
+        ("b c a", 0.01),
+        ("abc a a", 0.01),
+    ],
+)
+def test_machines_with_partial_lists_form_exactly_one_cluster(lists: str, volume_loss: float) -> None:
+    for seed in range(30):
+        world = World(seed, "abc")
+        world.lists, world.merges_lists = dict(zip("abc", lists.split(), strict=True)), True
+        world.run(world.random.randrange(600), volume_loss)
+        world.settle()
+        assert volume_loss or len(world.clusters) == 1, seed
 
 
 def test_machines_with_different_lists_found_nothing() -> None:

@@ -385,6 +385,7 @@ def test_only_the_event_plugin_opens_the_event_exchange(tmp_path: Path) -> None:
 
 
 CLASSIC_NODES = "".join(f"cluster_formation.classic_config.nodes.{n} = rabbit@mq{n}\n" for n in (1, 2, 3))
+CLASSIC_PEERS = {"PEERS": "mq1,mq2,mq3", "MERGE_PEER_LISTS": "yes"}
 DNS_BACKEND = "cluster_formation.peer_discovery_backend = dns\ncluster_formation.dns.hostname = mq.internal\n"
 SIZE_HINT = "cluster_formation.target_cluster_size_hint = 3\n"
 
@@ -392,12 +393,12 @@ SIZE_HINT = "cluster_formation.target_cluster_size_hint = 3\n"
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (CLASSIC_NODES + SIZE_HINT, {"PEERS": "mq1,mq2,mq3"}),
+        (CLASSIC_NODES + SIZE_HINT, CLASSIC_PEERS),
         (DNS_BACKEND + SIZE_HINT, {"PEERS": "mq.internal", "CLUSTER_SIZE": "3"}),
         ("cluster_formation.classic_config.nodes.1 = rabbit@localhost", {}),
         (
             CLASSIC_NODES + "default_user = app\nloopback_users.guest = false",
-            {"PEERS": "mq1,mq2,mq3", "DEFAULT_USER": "app", "LOOPBACK_USERS": "guest"},
+            CLASSIC_PEERS | {"DEFAULT_USER": "app", "LOOPBACK_USERS": "none"},
         ),
     ],
 )
@@ -405,9 +406,35 @@ def test_cluster_formation_sets_the_peer_list(tmp_path: Path, text: str, expecte
     assert values(load(tmp_path, text)) == expected
 
 
-def test_a_list_of_only_another_machine_is_refused(tmp_path: Path) -> None:
-    (error,) = load(tmp_path, "cluster_formation.classic_config.nodes.1 = rabbit@192.0.2.77").errors
+def test_a_list_of_only_another_machine_needs_a_cookie(tmp_path: Path) -> None:
+    text = "cluster_formation.classic_config.nodes.1 = rabbit@192.0.2.77"
+    (error,) = load(tmp_path, text).errors
     assert "would form a separate cluster" in error
+    derived = values(load(tmp_path, text, RABBITMQ_ERLANG_COOKIE="cookie"))
+    assert derived == {"PEERS": "192.0.2.77", "MERGE_PEER_LISTS": "yes"}
+
+
+@pytest.mark.parametrize("term", ["{%s, disc}", "{%s,ram}", "%s", '"{%s,disc}"'])
+def test_cluster_nodes_replaces_the_node_list(tmp_path: Path, term: str) -> None:
+    term %= "['rabbit@a-1.test', rabbit@b]"
+    expected = {"PEERS": "a-1.test,b", "MERGE_PEER_LISTS": "yes"}
+    for variable in ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"):
+        assert (
+            values(load(tmp_path, CLASSIC_NODES, **{variable: f"-rabbit cluster_nodes {term}"})) == expected
+        )
+    configuration = load(tmp_path, f"[{{rabbit, [{{cluster_nodes, {term}}}]}}].", "advanced.config")
+    assert (values(configuration), configuration.warnings) == (expected, [])
+
+
+def test_an_explicit_peer_list_stays_strict(tmp_path: Path) -> None:
+    text = CLASSIC_NODES + "default_user = app\nloopback_users = none"
+    assert values(load(tmp_path, text, MQ_PEERS="a,b")) == {"DEFAULT_USER": "app", "LOOPBACK_USERS": "guest"}
+
+
+def test_the_trust_store_is_not_ignored_if_tls_is_configured(tmp_path: Path) -> None:
+    assert load(tmp_path, "[rabbitmq_trust_store].", "enabled_plugins").errors == []
+    (error,) = load(tmp_path, "ssl_options.verify = verify_peer").errors
+    assert "any certificate of the CA" in error
 
 
 def test_kubernetes_discovery_uses_the_headless_service(
@@ -419,7 +446,7 @@ def test_kubernetes_discovery_uses_the_headless_service(
     assert (values(operator), operator.warnings) == (expected | {"CLUSTER_SIZE": "3"}, [])
     chart = backend + "cluster_formation.k8s.hostname_suffix = .nodes.shop.svc\nloopback_users.app = false"
     derived = values(load(tmp_path, chart, HOSTNAME="mq-1", MQ_DEFAULT_USER="app"))
-    assert derived == expected | {"LOOPBACK_USERS": "guest"}
+    assert derived == expected | {"LOOPBACK_USERS": "none"}
     monkeypatch.setattr("socket.getfqdn", lambda: "mq-1.nodes.shop.svc")
     assert values(load(tmp_path, backend, RABBITMQ_NODENAME="rabbit@10.0.0.1")) == expected
     assert "requires a StatefulSet" in load(tmp_path, backend, MQ_HOST="10.0.0.1").errors[0]
@@ -430,7 +457,7 @@ def test_erlang_cookie_is_the_default_join_secret(tmp_path: Path) -> None:
     derived = values(load(tmp_path, CLASSIC_NODES, HOME=str(tmp_path)))
     assert derived["JOIN_SECRET_FILE"] == str(tmp_path / ".erlang.cookie")
     explicit = load(tmp_path, CLASSIC_NODES, HOME=str(tmp_path), MQ_JOIN_SECRET_FILE="/run/secret")
-    assert (values(explicit), explicit.warnings) == ({"PEERS": "mq1,mq2,mq3"}, [])
+    assert (values(explicit), explicit.warnings) == (CLASSIC_PEERS, [])
 
 
 @pytest.mark.parametrize(
@@ -438,11 +465,6 @@ def test_erlang_cookie_is_the_default_join_secret(tmp_path: Path) -> None:
     [
         ("rabbitmq.conf", "cluster_formation.peer_discovery_backend = consul", "Set MQ_PEERS"),
         ("rabbitmq.conf", DNS_BACKEND, "requires cluster_formation.target_cluster_size_hint"),
-        (
-            "advanced.config",
-            "[{rabbit, [{cluster_nodes, {['rabbit@a', 'rabbit@b'], disc}}]}].",
-            "Set MQ_PEERS",
-        ),
     ],
 )
 def test_discovery_that_would_form_separate_clusters_is_an_error(

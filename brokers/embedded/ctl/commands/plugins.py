@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from brokers.embedded.engine.plugins import (
     BUILT_IN_PLUGINS,
     EVENT_EXCHANGE_PLUGIN,
     PROTOCOL_PLUGINS,
+    affects_authentication,
     protocols_of,
 )
 from brokers.environment import env
@@ -63,12 +65,8 @@ def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
     return f"Updated {path}. The change takes effect at the next start of the broker."
 
 
-def _require_built_in(cli: Invocation, code: ExitCode) -> None:
-    if missing := [name for name in cli.arguments if name not in _ALL_PLUGINS]:
-        raise failure(
-            code,
-            f"This broker does not provide {', '.join(missing)}. Run 'rabbitmq-plugins list' for its features.",
-        )
+def _describe_missing(plugins: list[str]) -> str:
+    return f"This broker does not provide {', '.join(plugins)}. Run 'rabbitmq-plugins list' for its features."
 
 
 @plugin_commands.add("list", "[<pattern>] [--enabled] [--implicitly-enabled] [--minimal]")
@@ -97,8 +95,16 @@ def list_plugins(cli: Invocation) -> Message:
 
 @plugin_commands.add("enable", _PLUGINS_USAGE)
 def enable(cli: Invocation) -> Message:
-    """Enable MQTT or STOMP from the next start on. Other plugins must be built in."""
-    _require_built_in(cli, ExitCode.SOFTWARE)
+    """Enable MQTT or STOMP from the next start on. A plugin that is not built in is ignored, with a warning."""
+    missing = [name for name in cli.arguments if name not in _ALL_PLUGINS]
+    if required := ", ".join(filter(affects_authentication, missing)):
+        raise failure(
+            ExitCode.SOFTWARE,
+            f"This broker does not provide {required}, and ignoring it would weaken authentication. "
+            "Remove it to continue without it.",
+        )
+    if missing:
+        print(f"Warning: {_describe_missing(missing)}", file=sys.stderr)
     text = _switch_protocols(cli, is_enabled=True)
     if EVENT_EXCHANGE_PLUGIN in cli.arguments:
         text += (
@@ -122,7 +128,8 @@ def disable(cli: Invocation) -> Message:
 @plugin_commands.add("is_enabled", _PLUGINS_USAGE)
 def is_enabled(cli: Invocation) -> Message:
     """Fail unless all given plugins are enabled."""
-    _require_built_in(cli, ExitCode.UNAVAILABLE)
+    if missing := [name for name in cli.arguments if name not in _ALL_PLUGINS]:
+        raise failure(ExitCode.UNAVAILABLE, _describe_missing(missing))
     if disabled := sorted(set(cli.arguments).difference(_enabled_plugins(cli))):
         raise failure(
             ExitCode.UNAVAILABLE, f"Not enabled: {', '.join(disabled)}. Run 'rabbitmq-plugins enable'."

@@ -20,12 +20,27 @@ from brokers.environment import env
 
 MIN_SECRET_LENGTH: Final = 16
 RELOAD_INTERVAL_S: Final = 2.0
+SHORT_COOKIE_WARNING: Final = (
+    f"the Erlang cookie has fewer than {MIN_SECRET_LENGTH} characters. Anyone who guesses it and can reach this "
+    "machine can join the cluster and read all its data. Give all machines a new one from: openssl rand -hex 32"
+)
 
 _log = logging.getLogger(__name__)
 
 
 def read_key() -> bytes | None:
     """Return the handshake key for the join secret, or None if none is configured. Raises ``ConfigError``."""
+    secret = _read_secret()
+    return None if secret is None else _derive_key(secret)
+
+
+def is_secret_short() -> bool:
+    """Return whether the join secret is an Erlang cookie that is short enough to guess. Raises ``ConfigError``."""
+    secret = _read_secret()
+    return secret is not None and len(secret) < MIN_SECRET_LENGTH
+
+
+def _read_secret() -> bytes | None:
     if path := env.MQ_JOIN_SECRET_FILE:
         try:
             source, secret = f"MQ_JOIN_SECRET_FILE: {path}", Path(path).read_bytes().strip()
@@ -36,19 +51,24 @@ def read_key() -> bytes | None:
         source, secret = "RABBITMQ_ERLANG_COOKIE", cookie.encode().strip()
     else:
         return None
-    if len(secret) < MIN_SECRET_LENGTH:
+    # RabbitMQ accepts any cookie. The broker's own settings are strict.
+    is_strict = env.is_set_directly("MQ_JOIN_SECRET_FILE") or env.is_set_directly("MQ_PEERS")
+    if not secret or (is_strict and len(secret) < MIN_SECRET_LENGTH):
         raise ConfigError(
             f"{source} must hold at least {MIN_SECRET_LENGTH} characters, not {len(secret)}; create a secret "
             "with: openssl rand -hex 32"
         )
-    return _derive_key(secret)
+    return secret
 
 
 def require_key() -> bytes:
     """Return the handshake key for the join secret. Raise ``ConfigError`` if none is configured."""
     key = read_key()
     if key is None:
-        raise ConfigError("MQ_PEERS needs MQ_JOIN_SECRET_FILE: a file with the same secret on every machine")
+        raise ConfigError(
+            "MQ_PEERS needs MQ_JOIN_SECRET_FILE: a file with the same secret on every machine. With RabbitMQ's "
+            "settings, give all machines the same RABBITMQ_ERLANG_COOKIE or ~/.erlang.cookie"
+        )
     return key
 
 
@@ -69,6 +89,7 @@ class JoinSecret:
 
     def __init__(self) -> None:
         self._key = read_key()
+        self.is_short = is_secret_short()
 
     def key(self) -> bytes:
         """Return the current key. Raise ``ControlError`` if this machine has no join secret."""
@@ -85,6 +106,7 @@ class JoinSecret:
             await asyncio.sleep(RELOAD_INTERVAL_S)
             try:
                 key = await asyncio.to_thread(read_key)
+                self.is_short = await asyncio.to_thread(is_secret_short)
             except ConfigError as error:
                 if str(error) != last_problem:
                     _log.warning("%s; the previous join secret stays in use", error)

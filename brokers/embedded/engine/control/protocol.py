@@ -378,6 +378,11 @@ class LineStream:
         return f"{name[0]}:{name[1]}" if isinstance(name, tuple) else "an unnamed peer"
 
     @property
+    def peer_host(self) -> str:
+        """The remote IP address."""
+        return self.peer.rpartition(":")[0]
+
+    @property
     def certificate(self) -> str:
         """The peer's TLS certificate. See ``machine_keys.peer_certificate``."""
         return machine_keys.peer_certificate(self._writer.get_extra_info("ssl_object"))

@@ -296,6 +296,10 @@ class Node:
     """The message bytes in the queues that this node leads. ``max-bytes`` limits the sum of all nodes."""
     restrictions: tuple[Restriction, ...] = ()
     """Up to 20 of the restrictions that this node imposes, largest owner first."""
+    allows_remote_guest: bool | None = None
+    """True if other machines can log in to this node as guest with the default password."""
+    has_short_cookie: bool | None = None
+    """True if the node's join secret is an Erlang cookie that is short enough to guess."""
 
     @property
     def status(self) -> NodeStatus:

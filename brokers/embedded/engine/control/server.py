@@ -77,6 +77,7 @@ class ControlServer:
         tls: With TLS between machines, the certificates that clients must have.
         lookup_secret: Returns the secret of an invitation. An invited client may call only ``join``, and
             one with a reusable credential only its ``INVITATION_METHODS``.
+        on_invited: Receives the IP address of each client that has authenticated with such a secret.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class ControlServer:
         *,
         tls: machine_keys.TlsContexts | None = None,
         lookup_secret: auth.SecretLookup = lambda hello: None,
+        on_invited: Callable[[str], None] = lambda address: None,
         keepalive: float = KEEPALIVE_INTERVAL_S,
         send_timeout: float = SEND_TIMEOUT_S,
     ) -> None:
@@ -93,6 +95,7 @@ class ControlServer:
         self._keyring = keyring
         self._tls = tls
         self._lookup_secret = lookup_secret
+        self._on_invited = on_invited
         self._throttle = LoginThrottle()
         self._keepalive = keepalive
         self._send_timeout = send_timeout
@@ -239,6 +242,8 @@ class ControlServer:
             self._credentials[connection] = handshake.secret, stream.certificate
         elif invitation == SITE:
             admission.authenticated()  # A flood of connections must not displace the replication.
+        if invitation is not None:
+            self._on_invited(stream.peer_host)
         slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         calls: set[asyncio.Task[None]] = set()
         try:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, inf
 from typing import Final
 
@@ -187,6 +187,25 @@ def decide(
     if proposal is not None and proposal.founders == founders and me.machine in founders:
         return Promise(proposal)
     return Wait(f"waiting for {founders[0].host} to found the cluster")
+
+
+def merge_peer_lists(me: EmptyMachine, answers: Answers) -> tuple[EmptyMachine, int, Answers]:
+    """Return the first three arguments of ``decide`` for machines whose peer lists may differ.
+
+    ``answers`` must cover this machine's list, the lists of those peers, and so on. That set then counts as the
+    list of all. Founders must still agree on the same plan, so machines found a cluster only if their lists lead
+    to each other and to no other machine. A machine to which their lists do not lead waits, and joins them.
+    """
+    hosts = {
+        answer.machine.host if isinstance(answer, EmptyMachine) else address
+        for address, answer in answers.items()
+    }
+    settings = _join_sorted(hosts)
+    merged = {
+        address: replace(answer, settings=settings) if isinstance(answer, EmptyMachine) else answer
+        for address, answer in answers.items()
+    }
+    return replace(me, settings=settings), len(hosts), merged
 
 
 def _is_scale_up_pod(host: str, size: int) -> bool:

@@ -63,7 +63,16 @@ class ManagementAssembly:
         queues, credentials, machines = messaging.queues, base.credentials, maintenance.machines
         draining, repairs, disk_scan = maintenance.draining, maintenance.repairs, maintenance.disk_scan
         usage = UsageMeter(*layers)
-        statistics = Statistics(*layers, clients.isolation, base.disks, draining, usage, repairs, disk_scan)
+        statistics = Statistics(
+            *layers,
+            clients.isolation,
+            base.disks,
+            draining,
+            usage,
+            repairs,
+            disk_scan,
+            credentials.join_secret,
+        )
         self.view = view = ClusterRows(*layers, statistics, QueueRows(*layers))
         self.console_tokens = ConsoleTokens(*layers)
         cluster.scheduler.on_tick(Phase.CONSOLE_TOKENS, self.console_tokens.tick)

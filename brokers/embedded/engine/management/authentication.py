@@ -15,7 +15,6 @@ from brokers.embedded.engine.control.protocol import ControlError, access_refuse
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.accounts import Account
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.embedded.engine.node.listeners import addresses
 from brokers.environment import env
 
 MAX_CONCURRENT_VHOST_CHECKS: Final = 8
@@ -113,11 +112,8 @@ class AuthenticationApi(ManagementApi):
 
     async def do_allows_remote_guest(self, command: api.AllowsRemoteGuest) -> bool:
         self._require_ready()
-        amqp = map(ip_address, addresses.from_environment(self._local.config.host).tls)
-        is_reachable = any(not address.is_loopback for address in (*amqp, *env.MQ_MANAGEMENT_LISTEN))
-        if not is_reachable or self._broker.logins.is_loopback_only("guest"):
-            return False
-        return await self._broker.logins.has_default_guest_password()
+        check = self._broker.logins.check_remote_guest(self._local.config.host)
+        return check is not None and await asyncio.shield(check)
 
     def _describe(
         self, name: str, backend: str = "internal", tags: Sequence[str] = (), vhosts: Sequence[str] = ()

@@ -15,6 +15,7 @@ import msgspec
 
 from brokers.embedded.engine import __version__
 from brokers.embedded.engine.control import rows
+from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.rows import NodeState, Row, row_of
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.catch_up import CatchUp
@@ -129,6 +130,7 @@ class Statistics(Component):
         usage: UsageMeter,
         repairs: Repairs,
         disk_scan: DiskScan,
+        join_secret: JoinSecret,
     ) -> None:
         super().__init__(cluster, messaging)
         self._isolation = isolation
@@ -138,6 +140,7 @@ class Statistics(Component):
         self.usage = usage
         self._repairs = repairs
         self._disk_scan = disk_scan
+        self._join_secret = join_secret
         self._boot_id = str(machine_boot_id() or "")
         self._disk = self._replication.log.disk_name()
 
@@ -161,6 +164,7 @@ class Statistics(Component):
             if self._listener_config.tls is None
             else round((self._listener_config.tls.valid_until - time.time()) / 86_400, 2)
         )
+        guest_check = self._broker.logins.check_remote_guest(self._local.config.host)
         row = row_of(
             rows.Node,
             id=self._local.me.id,
@@ -184,6 +188,8 @@ class Statistics(Component):
             loop_delay_ms=round(self._alarms.delay * 1000, 2),
             clock_skew=0.0,
             certificate_days=certificate_days,
+            allows_remote_guest=guest_check is not None and guest_check.done() and guest_check.result(),
+            has_short_cookie=self._join_secret.is_short,
             version=__version__,
             alarms=tuple(sorted(self._alarms.active)),
             fenced=self._queues.fences.report(),

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
-from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS
+from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS, TRUST_STORE_PLUGIN
 from brokers.embedded.engine.rabbitmq_conf import image_defaults
 from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, existing_path
 from brokers.embedded.engine.rabbitmq_conf.sources import Sources, read_sources
@@ -78,10 +78,16 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
     for entry in sources.entries.values():
         if entry not in supported and (problem := _check_unsupported(entry, context)):
             configuration.errors.append(problem)
+    # Other authentication plugins take effect only through auth_backends and auth_mechanisms, which have own rules.
+    if context.find(TRUST_STORE_PLUGIN) and context.find("ssl_options.*"):
+        configuration.errors.append(
+            f"the plugin {context.entries[TRUST_STORE_PLUGIN]} is not available, and without it any certificate of "
+            "the CA would be accepted. Remove it to start without it."
+        )
     configuration.warnings = [
         *context.warnings.values(),
         *(
-            f"the plugin {plugin} is not available"
+            f"the plugin {plugin} is not available and is ignored"
             for plugin in sources.plugins
             if plugin.key not in (*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS)
         ),

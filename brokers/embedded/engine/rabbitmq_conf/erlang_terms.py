@@ -22,6 +22,7 @@ MAX_DEPTH: Final = 50
 _LEXEME: Final = re.compile(
     r"""\s+|%.*|(?P<lexeme>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|-?\d+\.\d+|-?[\w@]+|<<|>>|\#\{|=>|\S)"""
 )
+_NODE_NAME: Final = re.compile(r"[\w.-]+@[\w.-]+")
 _CLOSERS: Final = {"[": "]", "{": "}", "#{": "}", "<<": ">>"}
 _PREFIXES: Final = {
     "rabbit": "",
@@ -137,6 +138,10 @@ def _flatten(key: str, term: Term) -> Iterator[tuple[str, str]]:
             yield "disk_free_limit.relative", value
         case "disk_free_limit.absolute", tuple(("absolute", str(value))):
             yield key, value
+        case "cluster_nodes", _:
+            # The value is {Nodes, disc}, {Nodes, ram} or only the list. On a command line, it may also be quoted.
+            for index, node in enumerate(_NODE_NAME.findall(str(term)), 1):
+                yield f"cluster_formation.classic_config.nodes.{index}", node
         case "management.path_prefix", "" | []:
             yield key, "/"
         case "default_permissions", [str(configure), str(write), str(read)]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.core.formation import STATEFUL_SET_POD
+from brokers.embedded.engine.hosts import is_own_host
 from brokers.embedded.engine.rabbitmq_conf import syntax
 from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, convert, enabled_names, join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
@@ -18,7 +19,7 @@ _BACKEND: Final = "cluster_formation.peer_discovery_backend"
 _NODES: Final = "cluster_formation.classic_config.nodes.*"
 _DNS_NAME: Final = "cluster_formation.dns.hostname"
 _SIZE: Final = "cluster_formation.target_cluster_size_hint"
-_ERLANG_NODES: Final = "cluster_nodes*"
+_LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1")
 _KUBERNETES_KEYS: Final = tuple(
     f"cluster_formation.k8s.{name}" for name in ("hostname_suffix", "service_name", "address_type", "host")
 )
@@ -54,12 +55,11 @@ def _pod_host(context: Context) -> str:
 
 
 def loopback_users(entries: Sequence[Entry], context: Context) -> str:
-    """List the loopback users. Cluster setups often empty the list, but ``MQ_PEERS`` needs guest in it."""
+    """List the loopback users. Clusters often empty the list, but an explicit ``MQ_PEERS`` needs guest in it."""
     users = enabled_names(entries, context)
     default_user = context.env.text("MQ_DEFAULT_USER") or context.value("default_user") or "guest"
-    is_cluster = _uses_kubernetes(context) or _backend(context) == "dns" or len(context.find(_NODES)) > 1
-    if users == "none" and is_cluster and default_user != "guest":
-        context.warn(entries[0], "does not apply to guest, which stays restricted to loopback in a cluster")
+    if users == "none" and context.env.MQ_PEERS and default_user != "guest":
+        context.warn(entries[0], "does not apply to guest, which stays restricted to loopback with MQ_PEERS")
         return "guest"
     return users
 
@@ -76,34 +76,49 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
         if not (context.value(_SIZE) or context.env.MQ_CLUSTER_SIZE):
             raise ConfigError(f"{entries[0]} requires {_SIZE}; set it to the number of machines")
         return context.value(_DNS_NAME)
-    erlang_nodes = [entry for entry in context.find(_ERLANG_NODES) if "@" in entry.value]
-    if _backend(context) != "classic_config" or erlang_nodes:
+    if _backend(context) != "classic_config":
         raise ConfigError(
-            f"{(erlang_nodes or entries)[0]} is not supported, and without it each machine would form a separate "
+            f"{entries[0]} is not supported, and without it each machine would form a separate "
             "cluster. Set MQ_PEERS to the machines' names, or to one DNS name (such as that of a headless "
             "Service) with MQ_CLUSTER_SIZE; see docs/cluster-formation.md"
         )
-    hosts = join(entry.value.strip("'").rpartition("@")[2] for entry in context.find(_NODES))
-    if "," in hosts:
+    hosts = _listed_hosts(context)
+    if "," in hosts or (hosts not in _LOCAL_HOSTS and _has_join_secret(context)):
         return hosts
-    # A list of only this machine needs no peers, and thus no join secret.
-    if hosts:
-        _require_own_host(hosts, context.find(_NODES)[0], context)
+    # Without a shared secret, one entry is usually a leftover in the file of a single node.
+    if hosts not in _LOCAL_HOSTS and not is_own_host(hosts):
+        _require_unknown_host(hosts, context.find(_NODES)[0], context)
     return None
 
 
-def _require_own_host(host: str, entry: Entry, context: Context) -> None:
-    """Raise ``ConfigError`` if ``host`` is another machine, which RabbitMQ would join."""
+def _listed_hosts(context: Context) -> str:
+    return join(entry.value.strip("'\"").rpartition("@")[2] for entry in context.find(_NODES))
+
+
+def _has_join_secret(context: Context) -> bool:
+    return bool(
+        context.env.MQ_JOIN_SECRET_FILE
+        or context.env.values.get("RABBITMQ_ERLANG_COOKIE")
+        or _erlang_cookie((), context)
+    )
+
+
+def _require_unknown_host(host: str, entry: Entry, context: Context) -> None:
+    """Raise ``ConfigError`` if ``host`` is another machine, which this one cannot join without a secret."""
     try:
-        with socket.socket() as probe:
-            probe.bind((host, 0))
+        socket.getaddrinfo(host, None)
     except socket.gaierror:
         context.warn(entry, "names an unknown host, so this machine does not join a cluster")
-    except OSError as error:
+    else:
         raise ConfigError(
-            f"{entry} names only another machine, so this one would form a separate cluster. List all machines "
-            "on every machine; see docs/cluster-formation.md"
-        ) from error
+            f"{entry} names another machine, but there is no Erlang cookie, so this one would form a separate "
+            "cluster. Give all machines the same RABBITMQ_ERLANG_COOKIE; see docs/cluster-formation.md"
+        )
+
+
+def _merges_lists(entries: Sequence[Entry], context: Context) -> str | None:
+    is_used = _backend(context) == "classic_config" and not context.env.MQ_PEERS
+    return "yes" if is_used and _peers(entries, context) else None
 
 
 def _host(entries: Sequence[Entry], context: Context) -> str | None:
@@ -132,7 +147,8 @@ def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 FORMATION_RULES: Final = (
-    Rule("MQ_PEERS", (_BACKEND, _NODES, _DNS_NAME, _ERLANG_NODES), _peers),
+    Rule("MQ_PEERS", (_BACKEND, _NODES, _DNS_NAME), _peers),
+    Rule("MQ_MERGE_PEER_LISTS", (_NODES,), _merges_lists),
     Rule("MQ_CLUSTER_SIZE", (_SIZE,), _size),
     Rule("MQ_JOIN_SECRET_FILE", (_NODES, _DNS_NAME, _BACKEND), _erlang_cookie),
     Rule("MQ_HOST", (_BACKEND, *_KUBERNETES_KEYS), _host),

@@ -40,6 +40,8 @@ def default_variables(env: Environment, derived: Mapping[str, str]) -> dict[str,
         defaults |= dict.fromkeys(
             ("MQ_MANAGEMENT_LISTEN", "MQ_PROMETHEUS_LISTEN"), join(wildcard_addresses())
         )
-    if Environment(configured).MQ_DEFAULT_USER == "guest" and "MQ_PEERS" not in configured:
+    # Definitions replace the default user, and may contain guest.
+    may_have_guest = Environment(configured).MQ_DEFAULT_USER == "guest" or "MQ_DEFINITIONS" in derived
+    if may_have_guest and not env.MQ_PEERS:
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}

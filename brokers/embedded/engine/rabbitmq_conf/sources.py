@@ -29,7 +29,7 @@ _ENVIRONMENT_PREFIXES: Final = (
 _LIST_KEYS: Final = (
     *("listeners.tcp", "listeners.ssl", "loopback_users", "default_user_tags", "auth_mechanisms"),
     *("auth_backends", "ssl_options.versions", "ssl_options.ciphers", "vm_memory_high_watermark"),
-    *("disk_free_limit", "auth_cache.cached_backend"),
+    *("disk_free_limit", "auth_cache.cached_backend", "cluster_formation.classic_config.nodes"),
     *("mqtt.listeners.tcp", "mqtt.listeners.ssl", "stomp.listeners.tcp", "stomp.listeners.ssl"),
 )
 """The key groups that are one list in Erlang's format. Setting that list replaces all keys of the group."""

@@ -8,6 +8,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Protocol
 
 from brokers.embedded.engine.core.amqp import errors
@@ -23,6 +24,7 @@ from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle, 
 from brokers.embedded.engine.core.metadata.passwords import DUMMY_HASH, verify_password
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.node.listeners import addresses
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.environment import env
 
@@ -56,7 +58,7 @@ class Logins:
         self._metadata = metadata
         self._console = console
         self._loopback_users = {*env.MQ_LOOPBACK_USERS, CONSOLE_USER}
-        self._guest_check = ("", False)
+        self._guest_check: tuple[str, asyncio.Future[bool] | None] = ("", None)
         """The last checked password hash of guest, and whether it is that of the default password."""
         self._console_logins: dict[ClientConnection, bytes] = {}
         self._loop = loop
@@ -115,16 +117,23 @@ class Logins:
     def is_loopback_only(self, user: str) -> bool:
         return user in self._loopback_users
 
-    async def has_default_guest_password(self) -> bool:
-        """Return whether the user guest exists and has the password "guest". This does not count as a login."""
+    def check_remote_guest(self, host: str) -> asyncio.Future[bool] | None:
+        """Check whether other machines can log in to the machine ``host`` as guest with the default password.
+
+        Return None if they cannot log in as guest with any password. The result is cached until the password
+        changes, and the check does not count as a login.
+        """
         guest = self._metadata.state.users.get("guest")
-        if guest is None or not guest.password_hash:
-            return False
+        if guest is None or not guest.password_hash or "guest" in self._loopback_users:
+            return None
         if self._guest_check[0] != guest.password_hash:
-            matches = await self._loop.run_in_executor(
-                self._executor, verify_password, "guest", guest.password_hash
-            )
-            self._guest_check = guest.password_hash, matches
+            amqp = map(ip_address, addresses.from_environment(host).tls)
+            check = None
+            if any(not address.is_loopback for address in (*amqp, *env.MQ_MANAGEMENT_LISTEN)):
+                check = self._loop.run_in_executor(
+                    self._executor, verify_password, "guest", guest.password_hash
+                )
+            self._guest_check = guest.password_hash, check
         return self._guest_check[1]
 
     def forget(self, connection: ClientConnection) -> None:

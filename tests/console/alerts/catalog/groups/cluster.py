@@ -142,6 +142,16 @@ ENTRIES: Final = (
         script=all_nodes(lambda at: {"certificate_days": 13.99 if at else 14.01}), end_s=60, brokers=EMBEDDED,
     ),
     Entry(
+        "remote-guest", "A node is restarted with loopback_users = none, and guest has the default password.", "",
+        [Expected("remote-guest", "guest", "[Cc]hange")],
+        script=all_nodes(lambda at: {"allows_remote_guest": bool(at)}), end_s=60, brokers=EMBEDDED,
+    ),
+    Entry(
+        "short-cookie", "The nodes get an Erlang cookie that was copied from an example.", "",
+        [Expected("short-cookie", "cookie", "[Rr]eplace")],
+        script=all_nodes(lambda at: {"has_short_cookie": bool(at)}), end_s=60, brokers=EMBEDDED,
+    ),
+    Entry(
         "rolling-restart", "The nodes are stopped gracefully in turn, each for 90 s.", "rabbitmq.com",
         script=stop_nodes(restart_in_turn, is_graceful=True), end_s=660,
     ),
