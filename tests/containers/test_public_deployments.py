@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.containers.podman import Podman
+from tests.containers.podman import Container, Podman
 from tests.containers.test_image import NODE_ONLY, READY
+from tests.timeouts import until_ready
 
 pytestmark = pytest.mark.extended
 
@@ -42,3 +45,73 @@ def test_an_init_container_with_the_brokers_network_and_volume_runs_rabbitmqctl(
     assert job.wait() == 0, job.logs()
     job.remove()
     assert "shop" in broker.exec("rabbitmqctl", "list_vhosts").stdout
+
+
+@pytest.mark.parametrize("last_line", ['exec "$@"', 'exec bash /original.sh "$@"', 'exec gosu rabbitmq "$@"'])
+def test_a_replaced_entry_point_starts_the_broker(podman: Podman, image: str, last_line: str) -> None:
+    path = "/usr/local/bin/docker-entrypoint.sh"
+    instructions = f"RUN cp {path} /original.sh && printf '%s\\n' '#!/bin/sh' '{last_line}' >{path}"
+    derived = podman.derive(image, "replaced", instructions)
+    podman.start("broker", derived, env={"MQ_CONSOLE_MODE": "off"}).wait_for_log(READY)
+
+
+@pytest.mark.parametrize("options", [[], ["--user=100:101"]])
+def test_private_files_of_the_alpine_user_are_read(
+    podman: Podman, image: str, tmp_path: Path, options: list[str]
+) -> None:
+    files = {
+        "/var/lib/rabbitmq/.erlang.cookie": "cookie",
+        "/etc/rabbitmq/rabbitmq.conf": "load_definitions = /srv/definitions.json",
+        "/srv/definitions.json": json.dumps({"vhosts": [{"name": "shop"}]}),
+    }
+    mounts = []
+    for target, text in files.items():
+        source = tmp_path / Path(target).name
+        source.write_text(text)
+        source.chmod(0o400)
+        os.chown(source, 100, 101)
+        mounts.append(f"--volume={source}:{target}:ro")
+    broker = podman.start("broker", image, *NODE_ONLY, options=[*options, *mounts])
+    broker.wait_for_log(READY)
+    assert "shop" in broker.exec("rabbitmqctl", "list_vhosts").stdout
+    assert "the Erlang cookie has fewer than 16 characters" in broker.logs()
+
+
+def start_listed(podman: Podman, image: str, name: str, hosts: list[str]) -> Container:
+    nodes = ",".join(f"rabbit@{host}" for host in hosts)
+    arguments = f"-setcookie short -rabbit cluster_nodes {{[{nodes}],disc}}"
+    env = {"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": arguments}
+    return podman.start(name, image, *NODE_ONLY, env=env, options=[f"--hostname={name}"])
+
+
+def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_volume(
+    podman: Podman, image: str
+) -> None:
+    first = start_listed(podman, image, "first", ["first"])
+    first.wait_for_log(READY)
+    first.exec("rabbitmqadmin", "declare", "queue", "name=orders")
+    second, _ = (start_listed(podman, image, name, ["first"]) for name in ("second", "third"))
+    until_ready(
+        lambda: (
+            second.exec("rabbitmq-queues", "quorum_status", "orders", check=False).stdout.count("follower")
+            == 2
+        ),
+        "the queue has three voting replicas",
+    )
+    first.remove()
+    first = start_listed(podman, image, "first", ["first"])
+    first.wait_for_log(READY)
+    assert "orders" in first.exec("rabbitmqctl", "list_queues").stdout
+
+
+def test_a_node_that_waits_for_its_peers_passes_ping_but_serves_no_clients(
+    podman: Podman, image: str
+) -> None:
+    first = start_listed(podman, image, "first", ["second"])
+    until_ready(
+        lambda: first.exec("rabbitmq-diagnostics", "ping", check=False).returncode == 0, "ping succeeds"
+    )
+    assert "waiting for second" in first.exec("rabbitmqctl", "status").stdout
+    assert first.exec("rabbitmq-diagnostics", "check_running", check=False).returncode != 0
+    start_listed(podman, image, "second", ["first"])
+    first.wait_for_log("founded a new cluster of first, second")

@@ -12,6 +12,9 @@ from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.hosts import MAX_PORT, canonical_host, host_and_port, is_ip_address
 from brokers.environment import MAX_NODES, Environment
 
+FORMATION_STATUS_FILE: Final = "formation-status"
+"""In the cluster directory of a machine that has not joined yet: the reason why it waits."""
+
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,5}))?")
 
 

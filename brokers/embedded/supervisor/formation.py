@@ -16,6 +16,7 @@ from brokers.embedded.engine.config import (
     NodeConfig,
     normalize_host,
 )
+from brokers.embedded.engine.control.erlang_cookie import own_node_name
 from brokers.embedded.engine.control.join_secret import (
     SHORT_COOKIE_WARNING,
     JoinSecret,
@@ -115,7 +116,7 @@ class _Machine:
         if host is None and self._peers.is_discovery_name:
             host = socket.getfqdn()
         elif host is None:
-            own_name = env.values.get("RABBITMQ_NODENAME", "").partition("@")[2] or socket.gethostname()
+            own_name = own_node_name().partition("@")[2]
             label = own_name.lower().partition(".")[0]
             matches = [peer.host for peer in self._peers.peers if peer.host.partition(".")[0] == label]
             if len(matches) == 1:

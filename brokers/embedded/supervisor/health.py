@@ -14,13 +14,12 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.home import HomeLock, LockHolder
 from brokers.environment import env
 
 RESPONSE_TIMEOUT_S: Final = 4.0
 CONSOLE_COMMAND: Final = "console run"
-FORMATION_STATUS_FILE: Final = "formation-status"
-"""In the cluster directory of a machine that has not joined yet: the reason why it waits."""
 _WILDCARD_TARGETS: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104  not bound
 
 

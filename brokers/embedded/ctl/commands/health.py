@@ -14,10 +14,15 @@ from brokers.embedded.ctl.invocation import STARTUP_TIMEOUT_S, Invocation, Row, 
 from brokers.embedded.ctl.listeners import read_certificate_expiry, read_listeners
 from brokers.embedded.ctl.output import Message
 from brokers.embedded.ctl.registry import commands
-from brokers.embedded.engine.control import api
+from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control import api, app_requests
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.http_api.rabbitmq_terms import DAYS_PER_UNIT, PROTOCOL_ALIASES
 
 CONNECT_TIMEOUT_S: Final = 5.0
+PEER_WAIT_GRACE_PERIOD_S: Final = 10.0
+"""Machines that start together form a cluster within this time. Scripts that poll ``ping`` then find it ready."""
 _ALARM_LABELS: Final = {"memory": "Memory", "disk": "Free disk space"}
 
 
@@ -74,9 +79,33 @@ def require_running(cli: Invocation) -> str:
     return text
 
 
+def report_wait_for_peers(cli: Invocation) -> Message | None:
+    """Return the reason why this container's server is stalled before a cluster has formed, or None if it is not.
+
+    Compose files often start the other nodes only after the first one has passed ``ping`` or ``status``. Neither
+    command requires a booted node in RabbitMQ.
+    """
+    path = ClusterConfig.path(cli.home).with_name(FORMATION_STATUS_FILE)
+    try:
+        reason, age_s = path.read_text().strip(), time.time() - path.stat().st_mtime
+        if (
+            cli.remote_host is not None
+            or age_s < PEER_WAIT_GRACE_PERIOD_S
+            or not reason.startswith("waiting")
+        ):
+            return None
+        app_requests.send(app_requests.local_client(cli.home), app_requests.AppRequest("locate"))
+    except (OSError, ControlError):
+        return None  # The command's own call reports the failure.
+    text = f"Node {cli.requested_node} is running, but does not serve clients yet: {reason}"
+    return Message(text, {"result": "ok", "message": text})
+
+
 @commands.add("ping")
 def ping(cli: Invocation) -> Message:
     """Check that the node's process responds."""
+    if waiting := report_wait_for_peers(cli):
+        return waiting
     cli.announce(
         f"Will ping {cli.node_name}. This only checks if the OS process is running and accepts CLI connections. "
         f"Timeout: {cli.timeout_s * 1000} ms."

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from brokers.embedded.ctl.commands.health import alarm_lines, alarms_of, has_booted, own_row
+from brokers.embedded.ctl.commands.health import (
+    alarm_lines,
+    alarms_of,
+    has_booted,
+    own_row,
+    report_wait_for_peers,
+)
 from brokers.embedded.ctl.errors import invalid_arguments
 from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.listeners import read_listeners
@@ -61,6 +67,8 @@ def server_version(cli: Invocation) -> Message:
 @commands.add("status", "[--unit <unit>]")
 def status(cli: Invocation) -> Message:
     """Show the node's version, alarms, resource usage and listeners."""
+    if waiting := report_wait_for_peers(cli):
+        return waiting
     size = _size_formatter(cli)
     cli.announce(f"Status of node {cli.node_name} ...")
     node, vhosts, listeners = own_row(cli.cluster_status()), cli.call(api.ListVhosts()), read_listeners(cli)

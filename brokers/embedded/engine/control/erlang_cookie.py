@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import env
+from brokers.environment import Environment, env
 
 _ARGUMENT_VARIABLES: Final = (
     "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
@@ -18,7 +18,7 @@ _ARGUMENT_VARIABLES: Final = (
 _SET_COOKIE: Final = re.compile(r"""-setcookie\s+["']?([^\s"']+)""")
 
 
-def read_cookie() -> bytes:
+def read_cookie(env: Environment = env) -> bytes:
     """Return the cookie that the user has configured, or empty bytes. There is no default."""
     path = Path(env.values.get("HOME") or os.devnull, ".erlang.cookie")
     is_readable = os.path.isfile(path) and os.access(path, os.R_OK)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.core.formation import STATEFUL_SET_POD
 from brokers.embedded.engine.hosts import is_own_host
 from brokers.embedded.engine.rabbitmq_conf import syntax
@@ -83,7 +84,8 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
             "Service) with MQ_CLUSTER_SIZE; see docs/cluster-formation.md"
         )
     hosts = _listed_hosts(context)
-    if "," in hosts or (hosts not in _LOCAL_HOSTS and _has_join_secret(context)):
+    has_secret = context.env.MQ_JOIN_SECRET_FILE or read_cookie(context.env)
+    if "," in hosts or (hosts not in _LOCAL_HOSTS and has_secret):
         return hosts
     # Without a shared secret, one entry is usually a leftover in the file of a single node.
     if hosts not in _LOCAL_HOSTS and not is_own_host(hosts):
@@ -93,14 +95,6 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
 
 def _listed_hosts(context: Context) -> str:
     return join(entry.value.strip("'\"").rpartition("@")[2] for entry in context.find(_NODES))
-
-
-def _has_join_secret(context: Context) -> bool:
-    return bool(
-        context.env.MQ_JOIN_SECRET_FILE
-        or context.env.values.get("RABBITMQ_ERLANG_COOKIE")
-        or _erlang_cookie((), context)
-    )
 
 
 def _require_unknown_host(host: str, entry: Entry, context: Context) -> None:
