@@ -71,6 +71,7 @@ nav:
           - machines.md
           - kubernetes.md
           - cluster-formation.md
+          - join-cluster.md
           - drills.md
           - rabbitmq.md
           - automation.md

@@ -85,7 +85,8 @@ class Invocation:
     def remote_host(self) -> str | None:
         """The target's host, or None if that is this machine."""
         own_hosts = ["", "localhost", LOOPBACK, socket.gethostname()]
-        if self.home.exists():  # In an init job, which has no data, RABBITMQ_NODENAME names the target.
+        # In an init job, which has the cookie but no data, RABBITMQ_NODENAME names the target.
+        if os.path.exists(self.home) or not read_cookie():
             own_hosts += own_node_name().partition("@")[2], env.MQ_HOST or ""
         host = self.requested_node.partition("@")[2]
         return None if _short_host(host) in map(_short_host, own_hosts) else host
@@ -107,7 +108,7 @@ class Invocation:
         """The target's address and credentials, or None if the local data directory provides them."""
         if self.remote_host is None:
             return None
-        if ClusterConfig.path(self.home).exists():
+        if os.path.exists(ClusterConfig.path(self.home)):
             config = ClusterConfig.load(self.home)
             member = _find_member(config, self.requested_node)
             # An init job may mount the node's volume for the cookie in it. The node is not on its loopback.

@@ -1,4 +1,4 @@
-"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0145).
+"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0141).
 
 As in RabbitMQ, the *app* is everything except the server's own process: the nodes, the HTTP API and the console.
 Entry points repeat these commands at every start, on all machines at once. So the commands never delete data, and
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -308,8 +308,7 @@ class AppControl:
             return await _retry(partial(_find_cluster, host, self._secret.key()), deadline)
         except ControlError as error:
             raise conflict(
-                f"cannot join {host}: {error.text}. Check that it runs, and has the same Erlang cookie. Nothing was "
-                "changed"
+                f"cannot join {host}: {error.text}. Check that it runs, and has the same Erlang cookie"
             ) from error
 
     async def _apply(self, seed: Endpoint, deadline: float) -> None:
@@ -317,12 +316,13 @@ class AppControl:
         # The list lacks this machine, so it never founds a cluster.
         discovery = Discovery(PeerList((Peer(seed.host, seed.port),), 1), self._secret, node.host, node.peer)
         application = Application(self._home, node, discovery, self._supervisor.report, rejoin_delay_s=0)
-        with suppress(TimeoutError):
+        try:
             async with asyncio.timeout_at(deadline):
                 await application.run()
-        remove_applicant_files(self._home / "cluster")
-        if self._load_config() is None:
-            raise ConfigError(f"{seed.host} did not admit this node in time: {application.status}")
+        except TimeoutError:
+            raise ConfigError(f"{seed.host} did not admit this node in time: {application.status}") from None
+        finally:
+            remove_applicant_files(self._home / "cluster")
 
 
 async def _retry(attempt: Callable[[], _T], deadline: float) -> _T:

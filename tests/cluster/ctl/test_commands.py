@@ -83,6 +83,8 @@ def test_healthy_node_passes_all_checks(ctl: Ctl, node: Cluster, formatter: str)
     [
         ("", 64),
         ("stop_app", 64),
+        ("forget_cluster_node rabbit@elsewhere", 69),
+        ("forget_cluster_node node1", 69),
         ("ping extra", 64),
         ("ping --if-empty", 64),
         ("ping -t soon", 64),

@@ -42,8 +42,13 @@ def _read_plugins_file(cli: Invocation) -> tuple[Path, list[str]]:
     return path, ["rabbitmq_management", "rabbitmq_prometheus"] if names is None else names
 
 
+def _is_remote(cli: Invocation) -> bool:
+    # Without -n, a Dockerfile or an entry point means the local file, whatever RABBITMQ_NODENAME is.
+    return "node" in cli.options and "offline" not in cli.options and cli.remote_host is not None
+
+
 def _enabled_plugins(cli: Invocation) -> list[str]:
-    if cli.remote_host:
+    if _is_remote(cli):
         return active_plugins(listener.protocol for listener in read_listeners(cli))
     protocols = env.MQ_PROTOCOLS or protocols_of(_read_plugins_file(cli)[1])
     return [*BUILT_IN_PLUGINS, *(f"rabbitmq_{name}" for name in protocols)]
@@ -52,7 +57,7 @@ def _enabled_plugins(cli: Invocation) -> list[str]:
 def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
     """Add the given protocol plugins to ``enabled_plugins``, or remove them. Return the text to print."""
     changed = [name for name in cli.arguments if name in PROTOCOL_PLUGINS]
-    if changed and cli.remote_host:
+    if changed and _is_remote(cli):
         raise failure(
             ExitCode.SOFTWARE, f"To change {changed[0]}, run this command in the node's own container."
         )

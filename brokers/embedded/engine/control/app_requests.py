@@ -1,4 +1,4 @@
-"""Sends ``stop_app``, ``reset``, ``join_cluster`` and ``start_app`` to a container's supervisor (decision 0145).
+"""Sends ``stop_app``, ``reset``, ``join_cluster`` and ``start_app`` to a container's supervisor (decision 0141).
 
 The supervisor serves them, because it outlives the node. Like Erlang's port mapper, whose port it uses, it also
 reports the node's cluster port to a client that knows only the host.

@@ -67,6 +67,33 @@ def test_concurrently_joining_machines_get_distinct_nodes_and_replicas() -> None
     assert [sorted(queue.replicas) for queue in metadata.state.queues()] == [[1, 2, 3]]
 
 
+@pytest.mark.parametrize("timeouts", [0, 1])
+def test_placement_retries_and_restores_a_replica_that_a_concurrent_join_overwrote(
+    monkeypatch: pytest.MonkeyPatch, timeouts: int
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.node.cluster.machines.RETRY_DELAY_S", 0)
+    metadata = Metadata()
+    metadata.apply(commands.SetVhost("/"))
+    for number in (1, 2, 3):
+        node = NodeConfig.from_amqp_port(5672, number, f"node{number}", f"10.0.0.{number}", f"key {number}")
+        metadata.apply(commands.AddNode(node.name, node.addresses))
+    queue = QueueInfo("/", "orders", True, False, None, {}, 0)
+    metadata.apply(commands.DeclareQueue(queue, commands.Placement(1, (1,), 1)))
+    errors = [timed_out("no majority")] * timeouts
+
+    async def commit(command: Command) -> object:
+        if errors:
+            raise errors.pop()
+        return metadata.apply(command)
+
+    async def scenario() -> None:
+        await machines_with(commit, metadata=metadata).place_replicas(3, set())
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(scenario())
+    assert [sorted(queue.replicas) for queue in metadata.state.queues()] == [[1, 2, 3]]
+
+
 def test_replacement_resumes_when_the_node_that_started_it_is_lost() -> None:
     metadata = Metadata()
     metadata.apply(commands.SetVhost("/"))

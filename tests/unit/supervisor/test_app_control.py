@@ -1,0 +1,174 @@
+"""``stop_app``, ``reset`` and ``join_cluster`` never delete data, and need the cookie on another machine."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
+from brokers.embedded.engine.control import app_requests
+from brokers.embedded.engine.control.app_requests import Action, AppRequest, LocalAccess
+from brokers.embedded.engine.control.erlang_cookie import read_cookie
+from brokers.embedded.engine.control.join_secret import derive_key
+from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.formation import KnownNode, Member
+from brokers.embedded.supervisor import app_control
+from brokers.embedded.supervisor.home import Layout
+from brokers.embedded.supervisor.supervisor import Supervisor
+from tests.timeouts import WAIT_TIMEOUT_S
+
+COOKIE = b"the cookie of this test"
+
+
+@pytest.fixture(autouse=True)
+def _container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    with socket.create_server((LOOPBACK, 0)) as probe:
+        monkeypatch.setenv("ERL_EPMD_PORT", str(probe.getsockname()[1]))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("MQ_CONTAINER", "yes")
+    monkeypatch.setenv("MQ_CLUSTER_LISTEN", LOOPBACK)
+    monkeypatch.setenv("RABBITMQ_NODENAME", "rabbit@mq2")
+    monkeypatch.setenv("RABBITMQ_ERLANG_COOKIE", COOKIE.decode())
+    monkeypatch.setattr(app_control, "_find_messages", lambda config: "holds messages")
+    monkeypatch.setattr(app_control, "_find_cluster", lambda host, key: (None, "another cluster"))
+
+
+class Server:
+    """A supervisor whose app only records its starts."""
+
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        self.starts: list[Layout] = []
+        self.supervisor = Supervisor(home / "logs", lambda text: None)
+
+    async def _run_app(self, layout: Layout) -> None:
+        self.starts.append(layout)
+        await self.supervisor.stop_requested.wait()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        control = app_control.AppControl(Layout(self.home, None, None, None), self.supervisor, self._run_app)
+        task = asyncio.create_task(control.run())
+        try:
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
+                while not (LocalAccess.path(self.home).exists() or task.done()):
+                    await asyncio.sleep(0)
+                yield
+        finally:
+            self.supervisor.stop_requested.set()
+            await task
+            self.supervisor.close()
+
+    async def send(self, action: Action, target: str = "") -> str:
+        client = app_requests.local_client(self.home)
+        return "\n".join(
+            (await asyncio.to_thread(app_requests.send, client, AppRequest(action, target))).notes
+        )
+
+
+def test_a_standalone_node_with_messages_refuses_to_join_until_its_data_is_moved_aside(
+    tmp_path: Path,
+) -> None:
+    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+
+    async def scenario() -> None:
+        async with server.running():
+            with pytest.raises(ControlError, match="holds messages, and joining replaces its data"):
+                await server.send("join_cluster", "mq1")
+            with pytest.raises(ControlError, match="requires the app to be stopped"):
+                await server.send("reset")
+            assert ClusterConfig.load(tmp_path) == config
+            await server.send("stop_app")
+            assert "warning: this node holds messages" in await server.send("reset")
+            await server.send("start_app")
+
+    asyncio.run(scenario())
+    (moved,) = tmp_path.glob("removed-*/cluster.json")
+    assert config.cluster_id in moved.read_text()
+    assert [(layout.host, layout.nodes) for layout in server.starts] == [
+        ("mq2", None),
+        ("mq2", None),
+        ("mq2", 1),
+    ]
+
+
+def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    replace(config, nodes=(*config.nodes, NodeConfig.from_amqp_port(5672, 2, "mq1", "mq1"))).save()
+    answers: dict[str, Member] = {}
+
+    async def ask_all(discovery: object) -> dict[str, Member]:
+        return answers
+
+    monkeypatch.setattr("brokers.embedded.supervisor.discovery.Discovery.ask_all", ask_all)
+
+    async def scenario() -> None:
+        async with server.running():
+            await server.send("stop_app")
+            assert "was not reset" in await server.send("reset")
+            assert "already a member" in await server.send("join_cluster", "mq1")
+            with pytest.raises(ControlError, match="members of different clusters"):
+                await server.send("join_cluster", "mq9")
+            assert ClusterConfig.load(tmp_path).cluster_id == config.cluster_id
+            answers["mq1"] = Member("mq1", config.cluster_id, True, (KnownNode(2, "mq1", "mq1", ""),), 3)
+            assert "was moved" in await server.send("reset")
+
+    asyncio.run(scenario())
+
+
+def test_wrong_cookies_are_rejected_and_throttled(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Server(tmp_path).running():
+            assert (
+                await asyncio.to_thread(app_requests.locate_node, LOOPBACK, derive_key(COOKIE))
+            ).port == 25672
+            for _ in range(20):
+                with pytest.raises(
+                    ControlError, match=r"different join secrets|too many attempts"
+                ) as failure:
+                    await asyncio.to_thread(app_requests.locate_node, LOOPBACK, b"wrong")
+                if "too many attempts" in failure.value.text:
+                    return
+            pytest.fail("no attempt was throttled")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("has_cookie", [False, True])
+def test_a_node_stays_closed_without_a_cookie_or_with_data_from_before_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_cookie: bool
+) -> None:
+    if has_cookie:
+        ClusterConfig.ensure(tmp_path, 1)
+    else:
+        monkeypatch.delenv("RABBITMQ_ERLANG_COOKIE")
+    server = Server(tmp_path)
+
+    async def scenario() -> None:
+        async with server.running():
+            await server.send("stop_app")
+            with pytest.raises(ControlError, match="refused"):
+                await asyncio.to_thread(app_requests.locate_node, LOOPBACK, derive_key(COOKIE))
+
+    asyncio.run(scenario())
+    assert [layout.host for layout in server.starts] == [None]
+
+
+def test_the_cookie_comes_from_the_file_the_variable_or_the_erlang_arguments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "+P 1000 -setcookie 'argument'")
+    (tmp_path / ".erlang.cookie").write_text("file\n")
+    assert read_cookie() == b"file"
+    (tmp_path / ".erlang.cookie").write_text("")
+    assert read_cookie() == COOKIE
+    monkeypatch.delenv("RABBITMQ_ERLANG_COOKIE")
+    assert read_cookie() == b"argument"
