@@ -78,6 +78,7 @@ def test_entry_points_form_a_cluster_that_survives_their_repetition(
 ) -> None:
     definitions = tmp_path / "definitions.json"
     definitions.write_text(json.dumps(DEFINITIONS))
+    definitions.chmod(0o644)
     # The seed starts last.
     second = start(podman, image, "mq2", RESTARTING_SCRIPT, MQ_CONSOLE_MODE="off")
     third = start(podman, image, "mq3", BACKGROUND_SCRIPT, MQ_CONSOLE_MODE="off")

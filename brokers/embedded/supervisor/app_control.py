@@ -205,11 +205,14 @@ class AppControl:
 
     async def _describe_contents(self, deadline: float) -> str:
         """Describe a message that a standalone node holds. Wait for a node that is still starting."""
-        config = self._load_config()
-        if config is None or _other_nodes(config):
-            return ""  # A member must be able to stop without a majority.
+
+        def describe() -> str:
+            config = self._load_config()  # Read again, because a node may join meanwhile.
+            # A member must be able to stop without a majority.
+            return "" if config is None or _other_nodes(config) else _find_messages(config)
+
         try:
-            return await _retry(partial(_find_messages, config), deadline)
+            return await _retry(describe, deadline)
         except ControlError as error:
             return f"may hold messages (they could not be counted: {error.text})"
 
