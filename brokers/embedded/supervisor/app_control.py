@@ -1,4 +1,4 @@
-"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0145).
+"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0141).
 
 As in RabbitMQ, the *app* is everything except the server's own process: the nodes, the HTTP API and the console.
 Entry points repeat these commands at every start, on all machines at once. So the commands never delete data, and
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -205,11 +205,14 @@ class AppControl:
 
     async def _describe_contents(self, deadline: float) -> str:
         """Describe a message that a standalone node holds. Wait for a node that is still starting."""
-        config = self._load_config()
-        if config is None or _other_nodes(config):
-            return ""  # A member must be able to stop without a majority.
+
+        def describe() -> str:
+            config = self._load_config()  # Read again, because a node may join meanwhile.
+            # A member must be able to stop without a majority.
+            return "" if config is None or _other_nodes(config) else _find_messages(config)
+
         try:
-            return await _retry(partial(_find_messages, config), deadline)
+            return await _retry(describe, deadline)
         except ControlError as error:
             return f"may hold messages (they could not be counted: {error.text})"
 
@@ -308,8 +311,7 @@ class AppControl:
             return await _retry(partial(_find_cluster, host, self._secret.key()), deadline)
         except ControlError as error:
             raise conflict(
-                f"cannot join {host}: {error.text}. Check that it runs, and has the same Erlang cookie. Nothing was "
-                "changed"
+                f"cannot join {host}: {error.text}. Check that it runs, and has the same Erlang cookie"
             ) from error
 
     async def _apply(self, seed: Endpoint, deadline: float) -> None:
@@ -317,12 +319,13 @@ class AppControl:
         # The list lacks this machine, so it never founds a cluster.
         discovery = Discovery(PeerList((Peer(seed.host, seed.port),), 1), self._secret, node.host, node.peer)
         application = Application(self._home, node, discovery, self._supervisor.report, rejoin_delay_s=0)
-        with suppress(TimeoutError):
+        try:
             async with asyncio.timeout_at(deadline):
                 await application.run()
-        remove_applicant_files(self._home / "cluster")
-        if self._load_config() is None:
-            raise ConfigError(f"{seed.host} did not admit this node in time: {application.status}")
+        except TimeoutError:
+            raise ConfigError(f"{seed.host} did not admit this node in time: {application.status}") from None
+        finally:
+            remove_applicant_files(self._home / "cluster")
 
 
 async def _retry(attempt: Callable[[], _T], deadline: float) -> _T:
