@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -115,3 +116,24 @@ def test_a_node_that_waits_for_its_peers_passes_ping_but_serves_no_clients(
     assert first.exec("rabbitmq-diagnostics", "check_running", check=False).returncode != 0
     start_listed(podman, image, "second", ["first"])
     first.wait_for_log("founded a new cluster of first, second")
+
+
+def test_the_console_reports_weak_credentials(podman: Podman, image: str) -> None:
+    broker = podman.start(
+        "broker", image, env={"RABBITMQ_ERLANG_COOKIE": "short", "MQ_METRICS_ALLOWED": "127.0.0.1/32"}
+    )
+
+    def wait_for_values(**expected: int) -> None:
+        def has_values() -> bool:
+            text = broker.exec(
+                "wget", "--no-proxy", "-qO-", "http://127.0.0.1:8000/metrics", check=False
+            ).stdout
+            return all(
+                re.search(rf"(?m)^mqconsole_{name}\S* {value}\b", text) for name, value in expected.items()
+            )
+
+        until_ready(has_values, f"the metrics are {expected}")
+
+    wait_for_values(remote_guest=1, short_cookie=1)
+    broker.exec("rabbitmqctl", "change_password", "guest", "another password")
+    wait_for_values(remote_guest=0)
