@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_machines import DRAIN_SCRIPT, PUBLISH_SCRIPT
 from tests.containers.podman import Container, Podman
 from tests.timeouts import until
 
@@ -24,6 +23,22 @@ DEFINITIONS = {
     "permissions": [{"user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
     "queues": [{"name": "orders", "vhost": "/", "durable": True, "auto_delete": False, "arguments": {}}],
 }
+# The image includes py-amqp, for Celery.
+PUBLISH_SCRIPT = f"""
+import amqp
+with amqp.Connection("127.0.0.1", confirm_publish=True) as connection:
+    channel = connection.channel()
+    channel.queue_declare("orders", durable=True, auto_delete=False)
+    for body in {MESSAGES}:
+        channel.basic_publish(amqp.Message(body, delivery_mode=2), routing_key="orders")
+"""
+DRAIN_SCRIPT = """
+import amqp
+with amqp.Connection("127.0.0.1") as connection:
+    channel = connection.channel()
+    while (message := channel.basic_get("orders", no_ack=True)) is not None:
+        print(message.body)
+"""
 SEED_SCRIPT = """
 rabbitmq-server &
 rabbitmqctl stop_app; rabbitmqctl force_reset; rabbitmqctl start_app
@@ -91,7 +106,7 @@ def test_entry_points_form_a_cluster_that_survives_their_repetition(
     for node in nodes:
         node.wait_for_log("provisioned")
     wait_for_voters(third, 3)
-    third.exec("python", "-c", PUBLISH_SCRIPT, "0", str(len(MESSAGES)))
+    third.exec("python", "-c", PUBLISH_SCRIPT)
 
     podman.run("kill", *HOSTS)
     podman.run("wait", *HOSTS)
@@ -108,7 +123,7 @@ def test_an_init_job_forms_a_cluster_and_a_forgotten_node_joins_again(podman: Po
     seed, second, third = (start(podman, image, host) for host in HOSTS)
     for node in (seed, second):
         node.wait_for_log(READY)
-        node.exec("python", "-c", PUBLISH_SCRIPT, "0", str(len(MESSAGES)))
+        node.exec("python", "-c", PUBLISH_SCRIPT)
     refusal = second.exec("rabbitmqctl", "join_cluster", "rabbit@mq1", check=False)
     assert (refusal.returncode, "holds messages in queue 'orders'" in refusal.stderr) == (69, True)
 
