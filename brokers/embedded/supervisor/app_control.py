@@ -186,7 +186,11 @@ class AppControl:
             layout = replace(layout, host=self._host)
         self._is_stopped = False
         self._app = asyncio.create_task(self._run_app(layout))
-        self._app.add_done_callback(lambda app: app.cancelled() or self._has_exited.set())
+        self._app.add_done_callback(self._on_app_done)
+
+    def _on_app_done(self, app: asyncio.Task[None]) -> None:
+        if not app.cancelled():  # Only stop_app cancels it.
+            self._has_exited.set()
 
     def _restart(self) -> None:
         if self._load_config() is not None:
