@@ -98,3 +98,28 @@ def test_backlog_metric_includes_the_messages_of_a_blocked_shovel(
     samples = {f"mqconsole_link_{name}_messages{labels} 1.0" for name in ("backlog", "unacked")}
     cluster.wait_for(lambda: samples <= set(scrape_all_nodes(cluster).splitlines()), "the message is counted")
     api.delete(PATH)
+
+
+def test_imported_mqtt_session_reports_its_backlog_under_the_name_of_its_queue(
+    cluster: Cluster, api: httpx.Client
+) -> None:
+    name = "mqtt-subscription-tillqos1"
+    binding = {
+        "source": "amq.topic",
+        "destination": name,
+        "destination_type": "queue",
+        "routing_key": "prices.#",
+    }
+    definitions = {"queues": [{"vhost": "/", "name": name}], "bindings": [{"vhost": "/", **binding}]}
+    api.post("definitions", json=definitions).raise_for_status()
+    message = {
+        "routing_key": "prices.tea",
+        "properties": {"delivery_mode": 2},
+        "payload": "",
+        "payload_encoding": "string",
+    }
+    api.post("exchanges/%2F/amq.topic/publish", json=message).raise_for_status()
+    cluster.wait_for(
+        lambda: api.get(f"queues/%2F/{name}").json().get("messages") == 1, "the message is counted"
+    )
+    assert api.get("queues/%2F/mqtt-subscription-otherqos1").status_code == 404

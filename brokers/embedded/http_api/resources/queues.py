@@ -6,6 +6,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.mqtt_rows import MqttSession
+from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
+from brokers.embedded.engine.control.rabbitmq_sessions import SESSION_QUEUE
 from brokers.embedded.engine.control.rows import Row, application_queues
 from brokers.embedded.http_api.client_documents import connection_details, consumer_document, fetch_clients
 from brokers.embedded.http_api.errors import bad_request
@@ -38,8 +41,14 @@ def list_detailed_queues(request: Request) -> Response:
 
 @routes.add("GET", "queues/{vhost}/{name}")
 def get_queue(request: Request, vhost: str, name: str) -> Response:
-    """Return a queue with its consumers."""
-    row, statistics = fetch_queue(request.cluster, vhost, name), _statistics(request)
+    """Return a queue with its consumers, or the backlog of the MQTT session that has this queue on RabbitMQ."""
+    try:
+        row, statistics = fetch_queue(request.cluster, vhost, name), _statistics(request)
+    except ControlError as error:
+        if error.code != NOT_FOUND or (match := SESSION_QUEUE.fullmatch(name)) is None:
+            raise
+        session = request.cluster.call(api.GetMqttSession(match["client_id"], vhost=vhost)).session
+        return item_response(request, _session_document(session, name, has_backlog=match["qos"] == "1"))
     document = _NO_POLICIES | _document(request, row, statistics)
     if statistics is not None:
         document |= _client_details(request, row)
@@ -53,6 +62,19 @@ def get_replica_status(request: Request, vhost: str, name: str) -> Response:
     if row["type"] == "classic":
         raise bad_request("classic_queue_not_supported")
     return Response(replica_status(row))
+
+
+def _session_document(session: MqttSession, name: str, *, has_backlog: bool) -> dict[str, Any]:
+    """Describe a session as a queue. It has one backlog, which only its queue for QoS 1 reports."""
+    ready, unacked = (session.queued, session.unacked) if has_backlog else (0, 0)
+    document = {"vhost": session.vhost, "name": name, "consumers": int(session.state == "connected")}
+    if ready is None or unacked is None:
+        return document
+    return document | {
+        "messages": ready + unacked,
+        "messages_ready": ready,
+        "messages_unacknowledged": unacked,
+    }
 
 
 def _statistics(request: Request) -> QueueStatistics | None:
