@@ -33,9 +33,8 @@ def is_paused(value: Row) -> bool:
 
 def as_paused(value: Row) -> Row:
     """Return the definition of a link that cannot reach its source. A paused definition stays as it is."""
-    is_local = (
-        value.get(_PROTOCOL_KEY) == "local"
-    )  # This protocol ignores the host, so the shovel would still run.
+    # The local protocol ignores the host, so the shovel would still run.
+    is_local = value.get(_PROTOCOL_KEY) == "local"
     changes = {_DELAY_KEY: PAUSED_RECONNECT_DELAY_S} | ({_PROTOCOL_KEY: "amqp091"} if is_local else {})
 
     def convert(key: str, uri: str) -> str:

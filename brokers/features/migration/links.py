@@ -21,15 +21,15 @@ from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.health import Health, Link
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
-from brokers.embedded.engine.core.links.definitions import (
+from brokers.adapters.link_definitions import (
+    OFFSET_ARGUMENT,
+    Location,
     ShovelDefinition,
     UpstreamDefinition,
+    default_vhost,
+    name_queue,
     parse_link,
 )
-from brokers.embedded.engine.core.links.hops import Location
-from brokers.embedded.engine.core.links.upstream import name_queue
-from brokers.embedded.engine.core.metadata.parameters import default_vhost
-from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.text.translatable import gettext as _
