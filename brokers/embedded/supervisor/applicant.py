@@ -31,15 +31,19 @@ from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Plan
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.files import remove_durably, write_atomically
 from brokers.embedded.engine.node_names import name_for_host
+from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.admission import check_node_ports, request_admission
 from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread
-from brokers.embedded.supervisor.health import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.home import HomeError
 from brokers.environment import env
 
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0
 JOIN_RETRY_INTERVAL_S: Final = 2.0
+MEMBER_CONTACT_TIMEOUT_S: Final = 8.0
+"""How long a machine that lists only itself waits before it founds a cluster. If it has lost its volume, the
+members call within this time (see ``formation.REVIEW_INTERVAL_S``), and it joins them instead.
+"""
 REMINDER_INTERVAL_S: Final = 60.0
 """An unchanged reason for waiting is reported again after this time."""
 
@@ -67,15 +71,20 @@ class Application:
     """
 
     def __init__(
-        self, home: Path, node: NodeConfig, discovery: Discovery, report: Callable[[str], None]
+        self,
+        home: Path,
+        node: NodeConfig,
+        discovery: Discovery,
+        report: Callable[[str], None],
+        rejoin_delay_s: float | None = None,
     ) -> None:
         self._home = home
         self._folder = home / "cluster"
         self._node = node
         self._discovery = discovery
         self._report = report
-        self._rejoin_delay_s = env.MQ_REJOIN_DELAY
-        self._status, self._reported_at = "", 0.0
+        self._rejoin_delay_s = env.MQ_REJOIN_DELAY if rejoin_delay_s is None else rejoin_delay_s
+        self.status, self._reported_at = "", 0.0
         self._poll_interval_s = MIN_POLL_INTERVAL_S
         self._state: EmptyMachine
 
@@ -92,7 +101,13 @@ class Application:
             tls = machine_keys.TlsContexts(self._folder, [self._state.machine.certificate])
             # The random key matches no client, so only the join secret is accepted.
             keyring = Keyring(secrets.token_bytes(SECRET_BYTES), ())
-            control = ControlServer(self, keyring, tls=tls, lookup_secret=self._lookup_secret)
+            control = ControlServer(
+                self,
+                keyring,
+                tls=tls,
+                lookup_secret=self._lookup_secret,
+                on_invited=self._discovery.add_caller,
+            )
             try:
                 server = await port.listen(
                     self._node.host, self._node.peer, {auth.CONTROL: control.accept}, dict, tls
@@ -107,10 +122,20 @@ class Application:
 
     async def _apply_with_current_key(self) -> None:
         discovery = self._discovery
+        if discovery.peers.is_partial and [peer.host for peer in discovery.peers.peers] == [self._node.host]:
+            self._report_status(
+                "the node list names only this machine; checking whether a cluster contacts it"
+            )
+            await asyncio.sleep(MEMBER_CONTACT_TIMEOUT_S)
         for attempt in count():
-            answers = await discovery.ask_all()
+            if discovery.peers.is_partial:
+                me, size, answers = formation.merge_peer_lists(
+                    self._state, await discovery.ask_transitively()
+                )
+            else:
+                me, size, answers = self._state, discovery.peers.size, await discovery.ask_all()
             action = formation.decide(
-                *(self._state, discovery.peers.size, answers, uuid.uuid4().hex, self._rejoin_delay_s),
+                *(me, size, answers, uuid.uuid4().hex, self._rejoin_delay_s),
                 is_discovery_name=discovery.uses_discovery_name,
             )
             match action:
@@ -161,12 +186,12 @@ class Application:
 
     def _report_status(self, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        if reason != self._status:
+        if reason != self.status:
             save_status(self._folder, reason)
             self._poll_interval_s = MIN_POLL_INTERVAL_S
         elif now - self._reported_at < REMINDER_INTERVAL_S:
             return
-        self._status, self._reported_at = reason, now
+        self.status, self._reported_at = reason, now
         self._report(reason)
 
     # -- durable state --------------------------------------------------------------------------------

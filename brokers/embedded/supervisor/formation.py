@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,22 +16,28 @@ from brokers.embedded.engine.config import (
     NodeConfig,
     normalize_host,
 )
-from brokers.embedded.engine.control.join_secret import JoinSecret, read_key, require_key
+from brokers.embedded.engine.control.erlang_cookie import own_node_name
+from brokers.embedded.engine.control.join_secret import (
+    SHORT_COOKIE_WARNING,
+    JoinSecret,
+    is_secret_short,
+    read_key,
+    require_key,
+)
 from brokers.embedded.engine.core.formation import (
     Conflict,
     Duplicate,
-    KnownNode,
     Member,
     Removed,
     review_membership,
 )
-from brokers.embedded.engine.files import rename_durably
-from brokers.embedded.engine.hosts import is_ip_address
+from brokers.embedded.engine.hosts import is_ip_address, is_own_host
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
+from brokers.embedded.supervisor.app_control import AppControl
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
-from brokers.embedded.supervisor.discovery import Discovery
-from brokers.embedded.supervisor.home import terminate_orphaned_nodes
+from brokers.embedded.supervisor.discovery import Discovery, member_from_config
+from brokers.embedded.supervisor.home import Layout, set_data_aside, terminate_orphaned_nodes
 from brokers.embedded.supervisor.host_change import check_host_change
 from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
 from brokers.environment import env
@@ -41,7 +45,7 @@ from brokers.environment import env
 REVIEW_INTERVAL_S: Final = 2.0
 """The interval between membership checks. It exceeds the time for which a dead process appears connected."""
 REVIEWS_PER_POLL: Final = 5
-"""While the local node serves clients, only one in this many membership checks asks the peers."""
+"""While all nodes are connected, only one in this many membership checks asks the peers."""
 
 Serve = Callable[[Supervisor, ClusterConfig], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""
@@ -50,16 +54,6 @@ _CLONE_ADVICE: Final = (
     "A copied volume must not run, because its node could vote twice. Start this machine with its own volume, or "
     "with an empty one and its own MQ_HOST"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Layout:
-    """This machine's requested data directory, node count, AMQP port and host, for ``ClusterConfig.ensure``."""
-
-    home: Path
-    nodes: int | None
-    amqp_port: int | None
-    host: str | None
 
 
 def forms_from_peers(home: Path) -> bool:
@@ -76,14 +70,17 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
     The caller must hold the lock on the home. Raises ConfigError, HomeError or the errors of ``serve``.
     """
     peers = configured_peers()
-    if peers is not None and "guest" not in env.MQ_LOOPBACK_USERS:
+    if env.is_set_directly("MQ_PEERS") and "guest" not in env.MQ_LOOPBACK_USERS:
         raise ConfigError(
             "with MQ_PEERS, the user guest must not connect from other machines: add guest to "
             "MQ_LOOPBACK_USERS (loopback_users), and set MQ_DEFAULT_USER and MQ_DEFAULT_PASSWORD"
         )
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
-    try:
+    if is_secret_short():
+        supervisor.report(f"warning: {SHORT_COOKIE_WARNING}")
+
+    async def run_app(layout: Layout) -> None:
         if peers is None or not forms_from_peers(layout.home):
             await asyncio.to_thread(check_host_change, layout.home, layout.host)
             await serve(
@@ -91,6 +88,9 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
             )
         else:
             await _Machine(layout, peers, supervisor).run(serve)
+
+    try:
+        await (AppControl(layout, supervisor, run_app).run() if env.MQ_CONTAINER else run_app(layout))
     except StopRequested:
         supervisor.report("stopped before the cluster was formed")
     finally:
@@ -116,10 +116,13 @@ class _Machine:
         if host is None and self._peers.is_discovery_name:
             host = socket.getfqdn()
         elif host is None:
-            label = socket.gethostname().lower().partition(".")[0]
+            own_name = own_node_name().partition("@")[2]
+            label = own_name.lower().partition(".")[0]
             matches = [peer.host for peer in self._peers.peers if peer.host.partition(".")[0] == label]
             if len(matches) == 1:
                 host = matches[0]
+            elif self._peers.is_partial:
+                host = next((peer.host for peer in self._peers.peers if is_own_host(peer.host)), own_name)
             elif ClusterConfig.path(self._home).exists():
                 stored = ClusterConfig.load(self._home)
                 stored.require_local_nodes()
@@ -181,7 +184,7 @@ class _Machine:
             )
         # Review before the node starts, because it may have a majority without the cluster: alone, or together
         # with the other nodes that a forced recovery gave up.
-        match await self._find_membership_problem(config, discovery, _member_from_config(config)):
+        match await self._find_membership_problem(config, discovery, member_from_config(config)):
             case Conflict(is_outsider=True) as conflict:
                 raise _wrong_cluster(config, conflict)
             case Removed() as removal:
@@ -207,7 +210,13 @@ class _Machine:
     async def _serve_until_removed(self, config: ClusterConfig, serve: Serve) -> Removed | None:
         serving = asyncio.create_task(serve(self._supervisor, config))
         watching = asyncio.create_task(self._watch(config))
-        await asyncio.wait([serving, watching], return_when=asyncio.FIRST_COMPLETED)
+        try:
+            await asyncio.wait([serving, watching], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:  # rabbitmqctl stop_app
+            serving.cancel()
+            watching.cancel()
+            await asyncio.wait([serving, watching])
+            raise
         if serving.done() or self._supervisor.stop_requested.is_set():
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
@@ -227,10 +236,11 @@ class _Machine:
         while True:
             me = await discovery.ask_own_node()
             if not isinstance(me, Member):
-                me = _member_from_config(config)
+                me = member_from_config(config)
             self._has_served |= me.is_serving
             skipped += 1
-            if not me.is_serving or previous is not None or skipped >= REVIEWS_PER_POLL:
+            is_complete = me.is_serving and all(node.connected_boot for node in me.nodes)
+            if not is_complete or previous is not None or skipped >= REVIEWS_PER_POLL:
                 skipped = 0
                 verdict = await self._find_membership_problem(config, discovery, me)
                 match verdict:
@@ -260,17 +270,11 @@ class _Machine:
         return review_membership(me, local_ids, self._peers.size, await discovery.ask_all())
 
     def _set_data_aside(self, removal: Removed) -> None:
-        target = self._home / f"removed-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}"
-        rename_durably(self._home / "cluster", target)
+        target = set_data_aside(self._home)
         self._supervisor.report(
             f"{removal.witness} confirms that this machine was removed from the cluster; its old data was "
             f"moved to {target}, which you can delete"
         )
-
-
-def _member_from_config(config: ClusterConfig) -> Member:
-    nodes = tuple(KnownNode(node.id, node.name, node.host, node.certificate) for node in config.nodes)
-    return Member(config.host, config.cluster_id, False, nodes)
 
 
 def _wrong_cluster(config: ClusterConfig, conflict: Conflict) -> ConfigError:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import Final
 
 from brokers.embedded.ctl.errors import ExitCode, failure, invalid_arguments
 from brokers.embedded.ctl.invocation import Invocation
+from brokers.embedded.ctl.listeners import read_listeners
 from brokers.embedded.ctl.output import Message
 from brokers.embedded.ctl.registry import plugin_commands
 from brokers.embedded.engine import RABBITMQ_VERSION
@@ -17,6 +19,8 @@ from brokers.embedded.engine.plugins import (
     BUILT_IN_PLUGINS,
     EVENT_EXCHANGE_PLUGIN,
     PROTOCOL_PLUGINS,
+    active_plugins,
+    affects_authentication,
     protocols_of,
 )
 from brokers.environment import env
@@ -38,7 +42,14 @@ def _read_plugins_file(cli: Invocation) -> tuple[Path, list[str]]:
     return path, ["rabbitmq_management", "rabbitmq_prometheus"] if names is None else names
 
 
+def _is_remote(cli: Invocation) -> bool:
+    # Without -n, a Dockerfile or an entry point means the local file, whatever RABBITMQ_NODENAME is.
+    return "node" in cli.options and "offline" not in cli.options and cli.remote_host is not None
+
+
 def _enabled_plugins(cli: Invocation) -> list[str]:
+    if _is_remote(cli):
+        return active_plugins(listener.protocol for listener in read_listeners(cli))
     protocols = env.MQ_PROTOCOLS or protocols_of(_read_plugins_file(cli)[1])
     return [*BUILT_IN_PLUGINS, *(f"rabbitmq_{name}" for name in protocols)]
 
@@ -46,6 +57,10 @@ def _enabled_plugins(cli: Invocation) -> list[str]:
 def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
     """Add the given protocol plugins to ``enabled_plugins``, or remove them. Return the text to print."""
     changed = [name for name in cli.arguments if name in PROTOCOL_PLUGINS]
+    if changed and _is_remote(cli):
+        raise failure(
+            ExitCode.SOFTWARE, f"To change {changed[0]}, run this command in the node's own container."
+        )
     path, before = _read_plugins_file(cli) if changed else (Path(), [])
     # As in RabbitMQ, disabling a plugin also disables the WebSocket plugin that depends on it.
     remaining = {name for name in before if name not in changed and name.replace("_web_", "_") not in changed}
@@ -63,12 +78,8 @@ def _switch_protocols(cli: Invocation, *, is_enabled: bool) -> str:
     return f"Updated {path}. The change takes effect at the next start of the broker."
 
 
-def _require_built_in(cli: Invocation, code: ExitCode) -> None:
-    if missing := [name for name in cli.arguments if name not in _ALL_PLUGINS]:
-        raise failure(
-            code,
-            f"This broker does not provide {', '.join(missing)}. Run 'rabbitmq-plugins list' for its features.",
-        )
+def _describe_missing(plugins: list[str]) -> str:
+    return f"This broker does not provide {', '.join(plugins)}. Run 'rabbitmq-plugins list' for its features."
 
 
 @plugin_commands.add("list", "[<pattern>] [--enabled] [--implicitly-enabled] [--minimal]")
@@ -97,8 +108,16 @@ def list_plugins(cli: Invocation) -> Message:
 
 @plugin_commands.add("enable", _PLUGINS_USAGE)
 def enable(cli: Invocation) -> Message:
-    """Enable MQTT or STOMP from the next start on. Other plugins must be built in."""
-    _require_built_in(cli, ExitCode.SOFTWARE)
+    """Enable MQTT or STOMP from the next start on. A plugin that is not built in is ignored, with a warning."""
+    missing = [name for name in cli.arguments if name not in _ALL_PLUGINS]
+    if required := ", ".join(filter(affects_authentication, missing)):
+        raise failure(
+            ExitCode.SOFTWARE,
+            f"This broker does not provide {required}, and ignoring it would weaken authentication. "
+            "Remove it to continue without it.",
+        )
+    if missing:
+        print(f"Warning: {_describe_missing(missing)}", file=sys.stderr)
     text = _switch_protocols(cli, is_enabled=True)
     if EVENT_EXCHANGE_PLUGIN in cli.arguments:
         text += (
@@ -122,7 +141,8 @@ def disable(cli: Invocation) -> Message:
 @plugin_commands.add("is_enabled", _PLUGINS_USAGE)
 def is_enabled(cli: Invocation) -> Message:
     """Fail unless all given plugins are enabled."""
-    _require_built_in(cli, ExitCode.UNAVAILABLE)
+    if missing := [name for name in cli.arguments if name not in _ALL_PLUGINS]:
+        raise failure(ExitCode.UNAVAILABLE, _describe_missing(missing))
     if disabled := sorted(set(cli.arguments).difference(_enabled_plugins(cli))):
         raise failure(
             ExitCode.UNAVAILABLE, f"Not enabled: {', '.join(disabled)}. Run 'rabbitmq-plugins enable'."
