@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.timeouts import until
 
 QUEUES = ("orders", "events", "audit")
+NUMBERS = count()
 
 
 def connect(port: int, vhost: str) -> pika.BlockingConnection:
@@ -40,10 +41,12 @@ def partner_traffic(port: int, vhost: str, confirmed: set[int]) -> Iterator[None
         with connect(port, vhost) as connection:
             channel = connection.channel()
             channel.confirm_delivery()
-            for number in count(len(confirmed)):
-                for exchange, key in (("", "orders"), ("events", "k"), ("amq.fanout", "")):
-                    channel.basic_publish(exchange, key, b"%d" % number)
-                confirmed.add(number)
+            for number in NUMBERS:
+                # RabbitMQ rejects a publish that reaches a link's queue while that queue is deleted.
+                with suppress(pika.exceptions.NackError):
+                    for exchange, key in (("", "orders"), ("events", "k"), ("amq.fanout", "")):
+                        channel.basic_publish(exchange, key, b"%d" % number)
+                    confirmed.add(number)
                 if should_stop.wait(0.02):
                     return
 
@@ -73,7 +76,7 @@ def test_links_change_sides_and_return(
     with connect(port, live) as connection:
         connection.channel().queue_bind("events", "events", "#")
     uri, local = f"amqp://guest:guest@127.0.0.1:{port}/{partner}", f"amqp:///{live}"
-    definitions = {
+    definitions: dict[LinkKey, dict[str, object]] = {
         LinkKey("shovel", live, "takes"): {
             **{"src-uri": [uri], "src-queue": "orders", "dest-uri": local, "dest-queue": "orders"},
             "reconnect-delay": 1,
@@ -111,7 +114,7 @@ def test_links_change_sides_and_return(
                 for queue in QUEUES:
                     while body := channel.basic_get(queue, auto_ack=True)[2]:
                         received[queue].add(int(body))
-        return all(numbers == confirmed for numbers in received.values())
+        return all(numbers >= confirmed for numbers in received.values())
 
     def transfer(*, to_rabbitmq: bool) -> None:
         new, old = (cluster, embedded) if to_rabbitmq else (embedded, cluster)

@@ -36,9 +36,12 @@ def list_clients(cluster: Cluster, vhosts: Sequence[str] | None = None) -> list[
             return True
         if (match := _LINK_CONNECTION.match(client.name)) is None:
             return client.product == "mqconsole"
-        component = "shovel" if match["shovel"] else "federation-upstream"
         name, shovels = match["shovel"] or match["upstream"], cluster.shovels()
-        keys = [LinkKey(component, vhost, name) for vhost in vhosts or [client.vhost] if name]
+        keys = [
+            LinkKey("shovel" if match["shovel"] else "federation-upstream", vhost, name)
+            for vhost in vhosts or [client.vhost]
+            if name
+        ]
         # A partner's link can have the same name, which shows once the cluster's own link is paused.
         return any(shovels.find(key) and not shovels.is_paused(key) for key in keys)
 
