@@ -66,7 +66,7 @@ def remove_durably(path: Path) -> None:
 
 
 def rename_durably(path: Path, target: Path) -> None:
-    """Rename ``path`` within its directory, so that a power failure cannot undo it."""
+    """Rename ``path`` within its file system, so that a power failure cannot undo it."""
     path.rename(target)
     _sync_directory(target.parent)
 

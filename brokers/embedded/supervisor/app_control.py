@@ -1,14 +1,15 @@
 """Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0141).
 
 As in RabbitMQ, the *app* is everything except the server's own process: the nodes, the HTTP API and the console.
-Entry points repeat these commands at every start, on all machines at once. So the commands never delete data, and
-they do not change the data of a machine that shares a cluster with others.
+Entry points repeat these commands at every start, on all machines at once. So the commands never delete messages,
+and they do not change the data of a machine that shares a cluster with others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+import shutil
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -35,10 +36,10 @@ from brokers.embedded.engine.control.erlang_cookie import own_node_name, read_co
 from brokers.embedded.engine.control.join_secret import JoinSecret, check_presented_certificate, read_key
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed, conflict
 from brokers.embedded.engine.control.server import ControlServer
-from brokers.embedded.engine.core.formation import Removed, review_membership
+from brokers.embedded.engine.core.formation import Conflict, Removed, review_membership
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.credentials import Keyring
-from brokers.embedded.engine.files import write_atomically
+from brokers.embedded.engine.files import rename_durably, write_atomically
 from brokers.embedded.engine.hosts import canonical_host, is_ip_address
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files
@@ -48,6 +49,9 @@ from brokers.embedded.supervisor.supervisor import Supervisor
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0
+NO_MESSAGES_SUFFIX: Final = "-no-messages"
+MAX_RECENT_DIRS: Final = 3
+"""How many recent directories without messages are retained. A container in a restart loop adds one per start."""
 
 _T = TypeVar("_T")
 
@@ -86,6 +90,8 @@ class AppControl:
             listen_host = LOOPBACK
         else:
             listen_host = self._host
+        # A client would be rejected with the previous run's secret. Without the file, it waits.
+        LocalAccess.path(self._home).unlink(missing_ok=True)
         self._start()
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._secret.follow_file()).cancel)
@@ -225,9 +231,13 @@ class AppControl:
             PeerList(peers, len(peers)), self._secret, config.host, config.local_nodes[0].peer
         )
         local_ids, answers = {node.id for node in config.local_nodes}, await discovery.ask_all()
-        return not isinstance(
-            review_membership(member_from_config(config), local_ids, len(peers), answers), Removed
-        )
+        verdict = review_membership(member_from_config(config), local_ids, len(peers), answers)
+        if isinstance(verdict, Conflict):
+            self._note(
+                f"warning: {verdict.description}. If a member lost its volume and started alone, run "
+                f"'rabbitmqctl join_cluster rabbit@{config.host}' on it"
+            )
+        return not isinstance(verdict, Removed)
 
     async def _reset(self) -> None:
         if not self._is_stopped:
@@ -244,14 +254,18 @@ class AppControl:
 
     def _set_data_aside(self, config: ClusterConfig) -> None:
         self._layout = replace(self._layout, nodes=1 if _other_nodes(config) else len(config.local_nodes))
-        target = set_data_aside(self._home)
+        is_empty = not (self._contents or _other_nodes(config))
+        target = set_data_aside(self._home, NO_MESSAGES_SUFFIX if is_empty else "")
+        # The oldest one is retained too, because it has the definitions from before the restart loop.
+        for outdated in sorted(self._home.glob(f"removed-*{NO_MESSAGES_SUFFIX}"))[1:-MAX_RECENT_DIRS]:
+            shutil.rmtree(outdated)
         if self._contents:
             self._note(
                 f"warning: this node {self._contents}. All its data was moved to {target}. To recover it, start "
                 "another broker with that directory as MQ_HOME/cluster"
             )
         else:
-            self._note(f"the node's previous data was moved to {target}, which you can delete")
+            self._note(f"the node's previous data, with its users and definitions, was moved to {target}")
         self._contents = ""
 
     async def _join(self, target: str, deadline: float) -> None:
@@ -269,9 +283,12 @@ class AppControl:
                 "this node cannot join a cluster without an Erlang cookie and a host name. Give all nodes the same "
                 "RABBITMQ_ERLANG_COOKIE or readable ~/.erlang.cookie, and restart them"
             )
+        itself = conflict("cannot_cluster_node_with_itself: name a node on another machine")
         if target in (self._host, LOOPBACK):
-            raise conflict("cannot_cluster_node_with_itself: name a node on another machine")
+            raise itself
         seed, cluster_id = await self._await_seed(target, deadline)
+        if config is not None and cluster_id == config.cluster_id and not _other_nodes(config):
+            raise itself  # The target is an alias, such as the name of the Compose service.
         if config is not None and is_member:
             if cluster_id != config.cluster_id:
                 raise conflict(
@@ -287,14 +304,18 @@ class AppControl:
         was_running = not self._is_stopped  # RabbitMQ 4.1 and later need no stop_app and start_app.
         try:
             await self._stop(deadline)
+            config = self._load_config()
+            if config is not None and await self._is_member(config):
+                raise conflict(
+                    f"{_other_nodes(config)[0].host} has just joined this node, and would be left without it. "
+                    f"Let all nodes join {target}, or start them one after another"
+                )
             if self._contents:
                 raise conflict(
                     f"this node {self._contents}, and joining replaces its data. Consume or move the messages, or "
                     "run 'rabbitmqctl stop_app' and 'rabbitmqctl reset' to move the data aside, and join again"
                 )
-            if config is not None:
-                self._set_data_aside(config)
-            await self._apply(seed, deadline)
+            await self._apply(seed, config, deadline)
         finally:
             if (
                 was_running
@@ -314,18 +335,25 @@ class AppControl:
                 f"cannot join {host}: {error.text}. Check that it runs, and has the same Erlang cookie"
             ) from error
 
-    async def _apply(self, seed: Endpoint, deadline: float) -> None:
-        node = self._new_node()
+    async def _apply(self, seed: Endpoint, previous: ClusterConfig | None, deadline: float) -> None:
+        """Apply for admission in a separate directory, so that the node's data stays in place if that fails."""
+        node, staging = self._new_node(), self._home / "joining"
+        shutil.rmtree(staging, ignore_errors=True)
         # The list lacks this machine, so it never founds a cluster.
         discovery = Discovery(PeerList((Peer(seed.host, seed.port),), 1), self._secret, node.host, node.peer)
-        application = Application(self._home, node, discovery, self._supervisor.report, rejoin_delay_s=0)
+        application = Application(staging, node, discovery, self._supervisor.report, rejoin_delay_s=0)
         try:
             async with asyncio.timeout_at(deadline):
                 await application.run()
         except TimeoutError:
             raise ConfigError(f"{seed.host} did not admit this node in time: {application.status}") from None
-        finally:
-            remove_applicant_files(self._home / "cluster")
+        remove_applicant_files(staging / "cluster")
+        if previous is not None:
+            self._set_data_aside(previous)
+        elif (self._home / "cluster").exists():
+            set_data_aside(self._home)
+        rename_durably(staging / "cluster", self._home / "cluster")
+        staging.rmdir()
 
 
 async def _retry(attempt: Callable[[], _T], deadline: float) -> _T:

@@ -1,24 +1,29 @@
-"""``stop_app``, ``reset`` and ``join_cluster`` never delete data, and need the cookie on another machine."""
+"""``stop_app``, ``reset`` and ``join_cluster`` never delete messages, and need the cookie on another machine."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
 from brokers.embedded.engine.control import app_requests
 from brokers.embedded.engine.control.app_requests import Action, AppRequest, LocalAccess
+from brokers.embedded.engine.control.client import Endpoint
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.control.join_secret import derive_key
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.formation import KnownNode, Member
 from brokers.embedded.supervisor import app_control
+from brokers.embedded.supervisor.applicant import Application
+from brokers.embedded.supervisor.discovery import Discovery
 from brokers.embedded.supervisor.home import Layout
 from brokers.embedded.supervisor.supervisor import Supervisor
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -104,11 +109,7 @@ def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
     config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
     replace(config, nodes=(*config.nodes, NodeConfig.from_amqp_port(5672, 2, "mq1", "mq1"))).save()
     answers: dict[str, Member] = {}
-
-    async def ask_all(discovery: object) -> dict[str, Member]:
-        return answers
-
-    monkeypatch.setattr("brokers.embedded.supervisor.discovery.Discovery.ask_all", ask_all)
+    monkeypatch.setattr(Discovery, "ask_all", AsyncMock(return_value=answers))
 
     async def scenario() -> None:
         async with server.running():
@@ -118,10 +119,55 @@ def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
             with pytest.raises(ControlError, match="members of different clusters"):
                 await server.send("join_cluster", "mq9")
             assert ClusterConfig.load(tmp_path).cluster_id == config.cluster_id
+            answers["mq1"] = Member("mq1", "after the loss of its volume", True, ())
+            assert "belong to different clusters" in await server.send("join_cluster", "mq1")
             answers["mq1"] = Member("mq1", config.cluster_id, True, (KnownNode(2, "mq1", "mq1", ""),), 3)
             assert "was moved" in await server.send("reset")
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("fault", ["timeout", "itself", "joined"])
+def test_a_failed_join_leaves_the_data_in_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+
+    def find_cluster(host: str, key: bytes) -> tuple[Endpoint, str]:
+        if fault == "joined":
+            replace(config, nodes=(*config.nodes, NodeConfig.from_amqp_port(5672, 2, "mq3", "mq3"))).save()
+        return Endpoint(host, host, 25672), config.cluster_id if fault == "itself" else "another cluster"
+
+    monkeypatch.setattr(app_control, "_find_cluster", find_cluster)
+    monkeypatch.setattr(app_control, "_find_messages", lambda config: "")
+    monkeypatch.setattr(Application, "run", AsyncMock(side_effect=TimeoutError))
+    monkeypatch.setattr(Discovery, "ask_all", AsyncMock(return_value={}))
+
+    async def scenario() -> None:
+        async with server.running():
+            with pytest.raises(ControlError, match="in time" if fault == "timeout" else fault):
+                await server.send("join_cluster", "mq1")
+
+    asyncio.run(scenario())
+    assert ClusterConfig.load(tmp_path).cluster_id == config.cluster_id
+
+
+def test_repeated_resets_retain_all_messages_but_few_other_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    contents, server, cluster_ids = ["", "", "holds messages", "", "", "", ""], Server(tmp_path), []
+    monkeypatch.setattr(app_control, "_find_messages", lambda config: contents.pop(0))
+
+    async def scenario() -> None:
+        async with server.running():
+            while contents:
+                cluster_ids.append(ClusterConfig.ensure(tmp_path, 1).cluster_id)
+                for action in ("stop_app", "reset", "start_app"):
+                    await server.send(action)
+
+    asyncio.run(scenario())
+    retained = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("removed-*/cluster.json"))]
+    assert [cluster_ids.index(content["cluster_id"]) for content in retained] == [0, 2, 4, 5, 6]
 
 
 def test_wrong_cookies_are_rejected_and_throttled(tmp_path: Path) -> None:
