@@ -436,15 +436,15 @@ groups:
         annotations:
           summary: "Anyone who can reach {{ $labels.cluster }} can log in as guest. Change the password, or delete the user."
           runbook_url: https://mq.example.org/runbooks/remote-guest/
-      - alert: MqconsoleShortCookie
-        expr: mqconsole_short_cookie > 0
+      - alert: MqconsoleWeakCookie
+        expr: mqconsole_weak_cookie > 0
         keep_firing_for: 1m
         labels:
           severity: warning
-          rule: short-cookie
+          rule: weak-cookie
         annotations:
-          summary: "The Erlang cookie of {{ $labels.cluster }} is short enough to guess. Replace it on all nodes."
-          runbook_url: https://mq.example.org/runbooks/short-cookie/
+          summary: "The Erlang cookie of {{ $labels.cluster }} is easy to guess. Replace it on all nodes."
+          runbook_url: https://mq.example.org/runbooks/weak-cookie/
       - alert: MqconsoleCertificateExpiry
         expr: mqconsole_node_certificate_valid_seconds < 14 * 86400
         labels:

@@ -37,7 +37,7 @@ _COLLECTED_METRICS: Final = {
         ("expired_queue_messages", "expired_queue_messages", "Messages just lost with expired queues", 1),
         ("duplicate_client_ids", "mqtt_duplicate_client_ids", "MQTT client IDs that several clients use", 1),
         ("remote_guest", "remote_guest", "1 if guest can log in remotely with the default password", 1),
-        ("short_cookie", "short_cookie", "1 if the join secret is a short Erlang cookie", 1),
+        ("weak_cookie", "weak_cookie", "1 if the join secret is a weak Erlang cookie", 1),
         ("unroutable_rate", "unroutable_messages_per_second", "Unexpected unroutable messages", 1),
         ("archive_lag", "archive_lag_seconds", "Lag of the continuous archive", 1),
         *((metric.name.removesuffix("_seconds"), metric.name, metric.help, 1) for metric in SITE_METRICS),

@@ -341,7 +341,7 @@ def node_summary_values(nodes: Sequence[Node]) -> Values:
         **({"unroutable_rate": sum(unroutable)} if unroutable else {}),
         **({"channels": float(sum(channels))} if channels else {}),
         "remote_guest": float(any(node.allows_remote_guest for node in running)),
-        "short_cookie": float(any(node.has_short_cookie for node in running)),
+        "weak_cookie": float(any(node.has_weak_cookie for node in running)),
         "duplicate_client_ids": float(len(find_duplicate_client_ids(running))),
         "restrictions": float(len(list_restrictions(running))),
         "expired_queue_messages": float(sum(sum(node.expired_queues.values()) for node in running)),

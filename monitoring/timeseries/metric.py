@@ -125,7 +125,7 @@ _METRICS: Final = (
     Metric(140, "channels", _("Channels"), "count", _CLUSTER),
     Metric(141, "duplicate_client_ids", _("Duplicate MQTT client IDs"), "count", _CLUSTER),
     Metric(142, "remote_guest", _("Remote guest login with the default password"), "flag", _CLUSTER),
-    Metric(143, "short_cookie", _("Short Erlang cookie"), "flag", _CLUSTER),
+    Metric(143, "weak_cookie", _("Weak Erlang cookie"), "flag", _CLUSTER),
     Metric(63, "queues", _("Queues"), "count", _CLUSTER),
     Metric(64, "queues_without_leader", _("Queues without a leader"), "count", _CLUSTER),
     Metric(65, "dead_letters", _("Messages in dead-letter queues"), "messages", _CLUSTER),

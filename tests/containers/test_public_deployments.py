@@ -134,6 +134,6 @@ def test_the_console_reports_weak_credentials(podman: Podman, image: str) -> Non
 
         until_ready(has_values, f"the metrics are {expected}")
 
-    wait_for_values(remote_guest=1, short_cookie=1)
+    wait_for_values(remote_guest=1, weak_cookie=1)
     broker.exec("rabbitmqctl", "change_password", "guest", "another password")
     wait_for_values(remote_guest=0)

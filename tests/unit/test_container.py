@@ -45,6 +45,13 @@ def test_guest_is_remote_only_by_default(
     assert derive(tmp_path, conf, **environment).get("MQ_LOOPBACK_USERS") == loopback_users
 
 
+def test_a_mounted_configuration_directory_restricts_guest_in_a_cluster(tmp_path: Path) -> None:
+    nodes = "-rabbit cluster_nodes [rabbit@a,rabbit@b]"
+    with patch("os.path.ismount", lambda path: path == tmp_path):
+        derived = derive(tmp_path, MQ_CONFIG_DIR=str(tmp_path), RABBITMQ_SERVER_START_ARGS=nodes)
+    assert "MQ_LOOPBACK_USERS" not in derived
+
+
 def test_weak_credentials_get_warnings_but_the_own_settings_stay_strict(tmp_path: Path) -> None:
     (tmp_path / "rabbitmq.conf").write_text("cluster_formation.classic_config.nodes.1 = rabbit@first")
     (tmp_path / ".erlang.cookie").write_text("12345")

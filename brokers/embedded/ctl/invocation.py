@@ -27,7 +27,7 @@ from brokers.embedded.engine.control.definition_rows import User, VHost
 from brokers.embedded.engine.control.erlang_cookie import own_node_name, read_cookie
 from brokers.embedded.engine.control.join_secret import derive_key, read_key
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.hosts import is_ip_address
+from brokers.embedded.engine.hosts import is_same_host
 from brokers.embedded.http_api.node_names import NodeNames
 from brokers.environment import env
 
@@ -89,7 +89,11 @@ class Invocation:
         if os.path.exists(self.home) or not read_cookie():
             own_hosts += own_node_name().partition("@")[2], env.MQ_HOST or ""
         host = self.requested_node.partition("@")[2]
-        return None if _short_host(host) in map(_short_host, own_hosts) else host
+        # On mq.east, the short name mq must not match mq.west, or a reset of that node would run here.
+        full_names = [
+            name for name in own_hosts if not any(other.startswith(f"{name}.") for other in own_hosts)
+        ]
+        return None if any(is_same_host(name, host) for name in full_names) else host
 
     @cached_property
     def join_key(self) -> bytes:
@@ -260,10 +264,6 @@ class Invocation:
         if unknown := [column for column in selected if column not in known]:
             raise invalid_arguments(f"Info key(s) {','.join(unknown)} are not supported")
         return selected or default.split()
-
-
-def _short_host(host: str) -> str:
-    return host if is_ip_address(host) else host.lower().partition(".")[0]
 
 
 def _find_member(config: ClusterConfig, name: str) -> NodeConfig | None:

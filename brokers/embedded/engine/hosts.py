@@ -81,6 +81,12 @@ def with_loopback(addresses: Iterable[IPv4Address | IPv6Address]) -> tuple[str, 
     return tuple(dict.fromkeys(map(str, served)))
 
 
+def is_same_host(first: str, second: str) -> bool:
+    """Return whether two hosts are equal, or one is the other's name without a domain."""
+    shorter, longer = sorted((f"{first.lower()}.", f"{second.lower()}."), key=len)
+    return longer.startswith(shorter)
+
+
 def is_own_host(host: str) -> bool:
     """Return whether ``host`` resolves to an IPv4 address of this machine. This blocks during the lookup."""
     try:

@@ -8,12 +8,14 @@ and they do not change the data of a machine that shares a cluster with others.
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import shutil
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -46,6 +48,7 @@ from brokers.embedded.supervisor.applicant import Application, remove_applicant_
 from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread, member_from_config
 from brokers.embedded.supervisor.home import HomeError, Layout, set_data_aside
 from brokers.embedded.supervisor.supervisor import Supervisor
+from brokers.environment import env
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0
@@ -59,6 +62,22 @@ RunApp = Callable[[Layout], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""
 
 
+def ignore_unused_cookie(home: Path, report: Callable[[str], None]) -> None:
+    """Disable the cookie for this process and its children if ``home`` has data that was never opened to it.
+
+    Such a cookie may be a placeholder, so an upgrade must not open the node.
+    """
+    was_opened = LocalAccess.path(home).with_name(machine_keys.KEY_FILE).exists()
+    if (
+        env.MQ_ACCEPT_COOKIE is None
+        and read_cookie()
+        and ClusterConfig.path(home).exists()
+        and not was_opened
+    ):
+        report("to use the Erlang cookie for join_cluster and 'rabbitmqctl -n', set MQ_ACCEPT_COOKIE=yes")
+        os.environ["MQ_ACCEPT_COOKIE"] = "no"
+
+
 class AppControl:
     """Runs the app, and serves the requests of ``app_requests`` one at a time."""
 
@@ -70,7 +89,7 @@ class AppControl:
         self._secret = JoinSecret()
         self._host = LOOPBACK
         """The host by which the holders of the cookie reach this machine. Without a cookie, it is loopback."""
-        if read_cookie():
+        if read_cookie() and env.MQ_ACCEPT_COOKIE is not False:
             self._host = canonical_host(layout.host or own_node_name().partition("@")[2]) or LOOPBACK
         self._tls: machine_keys.TlsContexts | None = None
         self._lock = asyncio.Lock()
@@ -83,20 +102,13 @@ class AppControl:
 
     async def run(self) -> None:
         """Run until a stop signal arrives or the app fails, and raise the app's error."""
-        config = self._load_config()
-        if config is not None and config.host == LOOPBACK != self._host and self._layout.host is None:
-            # An upgrade must not open a node whose cookie has had no effect so far, and may be a placeholder.
-            self._supervisor.report(f"to let other machines use the Erlang cookie, set MQ_HOST={self._host}")
-            listen_host = LOOPBACK
-        else:
-            listen_host = self._host
         # A client would be rejected with the previous run's secret. Without the file, it waits.
         LocalAccess.path(self._home).unlink(missing_ok=True)
         self._start()
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._secret.follow_file()).cancel)
             try:
-                await self._listen(listen_host, stack)
+                await self._listen(self._host, stack)
             except (OSError, ConfigError) as error:
                 self._supervisor.report(
                     f"warning: stop_app, join_cluster and 'rabbitmqctl -n' cannot work: {error}"
@@ -187,7 +199,7 @@ class AppControl:
     def _start(self) -> None:
         layout, config = self._layout, self._load_config()
         # A container may get another host name whenever it is created. An address was the user's choice.
-        is_named = config is None or not is_ip_address(config.host)
+        is_named = config is None or config.host == LOOPBACK or not is_ip_address(config.host)
         if layout.host is None and self._host != LOOPBACK and is_named and configured_peers() is None:
             layout = replace(layout, host=self._host)
         self._is_stopped = False
@@ -285,7 +297,8 @@ class AppControl:
         if self._host == LOOPBACK:
             raise conflict(
                 "this node cannot join a cluster without an Erlang cookie and a host name. Give all nodes the same "
-                "RABBITMQ_ERLANG_COOKIE or readable ~/.erlang.cookie, and restart them"
+                "RABBITMQ_ERLANG_COOKIE or readable ~/.erlang.cookie, and restart them. A node whose data is older "
+                "than its cookie also needs MQ_ACCEPT_COOKIE=yes"
             )
         itself = conflict("cannot_cluster_node_with_itself: name a node on another machine")
         if target in (self._host, LOOPBACK):

@@ -19,7 +19,7 @@ from brokers.embedded.engine.config import (
     ConfigError,
     NodeConfig,
 )
-from brokers.embedded.engine.control.join_secret import SHORT_COOKIE_WARNING, is_secret_short, require_key
+from brokers.embedded.engine.control.join_secret import WEAK_COOKIE_WARNING, is_secret_weak, require_key
 from brokers.embedded.engine.management.dry_run import check_definitions
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, read_definitions
 from brokers.embedded.engine.node.listeners.amqp import ListenerConfig
@@ -97,8 +97,8 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
 
 
 def _check_credentials(home: Path, warn: Callable[[str], None]) -> None:
-    if is_secret_short():
-        warn(SHORT_COOKIE_WARNING)
+    if is_secret_weak():
+        warn(WEAK_COOKIE_WARNING)
     if forms_from_peers(home):
         require_key()
     if "guest" not in env.MQ_LOOPBACK_USERS and (

@@ -18,9 +18,9 @@ from brokers.embedded.engine.config import (
 )
 from brokers.embedded.engine.control.erlang_cookie import own_node_name
 from brokers.embedded.engine.control.join_secret import (
-    SHORT_COOKIE_WARNING,
+    WEAK_COOKIE_WARNING,
     JoinSecret,
-    is_secret_short,
+    is_secret_weak,
     read_key,
     require_key,
 )
@@ -31,10 +31,10 @@ from brokers.embedded.engine.core.formation import (
     Removed,
     review_membership,
 )
-from brokers.embedded.engine.hosts import is_ip_address, is_own_host
+from brokers.embedded.engine.hosts import is_ip_address, is_own_host, is_same_host
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
-from brokers.embedded.supervisor.app_control import AppControl
+from brokers.embedded.supervisor.app_control import AppControl, ignore_unused_cookie
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
 from brokers.embedded.supervisor.discovery import Discovery, member_from_config
 from brokers.embedded.supervisor.home import Layout, set_data_aside, terminate_orphaned_nodes
@@ -61,7 +61,12 @@ def forms_from_peers(home: Path) -> bool:
 
     A member that joined by invitation may use the peer list only to find machines that have moved.
     """
-    return configured_peers() is not None and not (ClusterConfig.path(home).exists() and read_key() is None)
+    peers = configured_peers()
+    if peers is None or not ClusterConfig.path(home).exists():
+        return peers is not None
+    # Release 0.9 ignored a node list with one entry, and an upgrade must not open such a node.
+    is_ignored = peers.is_partial and len(peers.peers) == 1 and not env.MQ_ACCEPT_COOKIE
+    return read_key() is not None and not (is_ignored and ClusterConfig.load(home).host == LOOPBACK)
 
 
 async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serve) -> None:
@@ -77,8 +82,10 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
         )
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
-    if is_secret_short():
-        supervisor.report(f"warning: {SHORT_COOKIE_WARNING}")
+    if env.MQ_CONTAINER:
+        ignore_unused_cookie(layout.home, supervisor.report)
+    if is_secret_weak():
+        supervisor.report(f"warning: {WEAK_COOKIE_WARNING}")
 
     async def run_app(layout: Layout) -> None:
         if peers is None or not forms_from_peers(layout.home):
@@ -119,6 +126,9 @@ class _Machine:
             own_name = own_node_name().partition("@")[2]
             label = own_name.lower().partition(".")[0]
             matches = [peer.host for peer in self._peers.peers if peer.host.partition(".")[0] == label]
+            if self._peers.is_partial:
+                # The list may name only another machine with the same first label. Both would found a cluster.
+                matches = [match for match in matches if is_same_host(match, own_name)]
             if len(matches) == 1:
                 host = matches[0]
             elif self._peers.is_partial:

@@ -259,9 +259,9 @@ _BUILTIN_RULES: Final = (
         message=_("Anyone who can reach the broker can log in as guest. Change the password, or delete the user."),
     ),
     _builtin(
-        "short-cookie", "cluster", "short_cookie", threshold=0, keep_firing=MINUTE, name=_("Short Erlang cookie"),
+        "weak-cookie", "cluster", "weak_cookie", threshold=0, keep_firing=MINUTE, name=_("Weak Erlang cookie"),
         description=_("Anyone who guesses the Erlang cookie can join the cluster and read all its data."),
-        message=_("The Erlang cookie is short enough to guess. Replace it with a random one on all nodes."),
+        message=_("The Erlang cookie is easy to guess. Replace it with a random one on all nodes."),
     ),
     _builtin(
         "certificate-expiry", "node", "certificate_days", comparison="below", threshold=14,

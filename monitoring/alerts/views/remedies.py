@@ -93,7 +93,7 @@ _LINKS_BY_RULE: Final = {
         _RemedyLink(_("View limits"), "queue-setup", takes_subject=True),
     ),
     "certificate-expiry": (_NODE,),
-    **dict.fromkeys(("remote-guest", "short-cookie"), (_NODES,)),
+    **dict.fromkeys(("remote-guest", "weak-cookie"), (_NODES,)),
     "backup-missed": (_BACKUPS, _RemedyLink(_("Back up now…"), "backup-new", is_operation=True)),
     "backup-unverified": (_BACKUPS,),
     "backup-failed": (_BACKUPS, _RemedyLink(_("Operations"), "operations")),

@@ -51,7 +51,7 @@ COLLECTOR_METRICS = (
     "expired_queue_messages",
     "planned_restart",
     "remote_guest",
-    "short_cookie",
+    "weak_cookie",
     "unroutable_rate",
     "site_blocked",
     "site_rolled_back_queues",

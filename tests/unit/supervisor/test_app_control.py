@@ -9,19 +9,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
 from brokers.embedded.engine.control import app_requests
 from brokers.embedded.engine.control.app_requests import Action, AppRequest, LocalAccess
 from brokers.embedded.engine.control.client import Endpoint
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
-from brokers.embedded.engine.control.join_secret import derive_key
+from brokers.embedded.engine.control.join_secret import derive_key, is_secret_weak, read_key
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.formation import KnownNode, Member
-from brokers.embedded.supervisor import app_control
+from brokers.embedded.engine.peer_list import Peer, PeerList
+from brokers.embedded.supervisor import app_control, formation
 from brokers.embedded.supervisor.applicant import Application
 from brokers.embedded.supervisor.discovery import Discovery
 from brokers.embedded.supervisor.home import Layout
@@ -37,6 +39,7 @@ def _container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.setenv("ERL_EPMD_PORT", str(probe.getsockname()[1]))
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("MQ_CONTAINER", "yes")
+    monkeypatch.setenv("MQ_ACCEPT_COOKIE", "")
     monkeypatch.setenv("MQ_CLUSTER_LISTEN", LOOPBACK)
     monkeypatch.setenv("RABBITMQ_NODENAME", "rabbit@mq2")
     monkeypatch.setenv("RABBITMQ_ERLANG_COOKIE", COOKIE.decode())
@@ -188,14 +191,16 @@ def test_wrong_cookies_are_rejected_and_throttled(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("has_cookie", [False, True])
+@pytest.mark.parametrize("stored_host", [None, LOOPBACK, "mq2"])
 def test_a_node_stays_closed_without_a_cookie_or_with_data_from_before_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_cookie: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_host: str | None
 ) -> None:
-    if has_cookie:
-        ClusterConfig.ensure(tmp_path, 1)
+    if stored_host:
+        ClusterConfig.ensure(tmp_path, 1, host=stored_host)
     else:
         monkeypatch.delenv("RABBITMQ_ERLANG_COOKIE")
+    app_control.ignore_unused_cookie(tmp_path, lambda text: None)
+    assert read_key() is None
     server = Server(tmp_path)
 
     async def scenario() -> None:
@@ -206,6 +211,61 @@ def test_a_node_stays_closed_without_a_cookie_or_with_data_from_before_it(
 
     asyncio.run(scenario())
     assert [layout.host for layout in server.starts] == [None]
+
+
+def test_a_node_that_was_opened_stays_open(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Server(tmp_path).running():
+            ClusterConfig.ensure(tmp_path, 1, host="mq2")
+
+    asyncio.run(scenario())
+    app_control.ignore_unused_cookie(tmp_path, pytest.fail)
+    assert read_key() == derive_key(COOKIE)
+
+
+def test_a_list_with_one_entry_does_not_open_existing_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MQ_PEERS", "mq2")
+    monkeypatch.setenv("MQ_MERGE_PEER_LISTS", "yes")
+    assert formation.forms_from_peers(tmp_path)
+    ClusterConfig.ensure(tmp_path, 1)
+    assert not formation.forms_from_peers(tmp_path)
+    monkeypatch.setenv("MQ_ACCEPT_COOKIE", "yes")
+    assert formation.forms_from_peers(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("own_host", "other_host", "is_same"),
+    [("mq.east", "mq.west", False), ("192.0.2.2", "192.0.2.1", False), ("mq.east", "mq", True)],
+)
+def test_a_machine_does_not_mistake_another_one_for_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_host: str, other_host: str, is_same: bool
+) -> None:
+    monkeypatch.setenv("RABBITMQ_NODENAME", f"rabbit@{own_host}")
+    monkeypatch.setattr(socket, "gethostname", lambda: "mq")
+    monkeypatch.setattr(formation, "is_own_host", lambda host: False)
+    machine = formation._Machine(
+        Layout(tmp_path, 1, None, None), PeerList((Peer(other_host),), 1, True), Mock()
+    )
+    assert machine._host == (other_host if is_same else own_host)
+    cli = Mock(home=tmp_path, requested_node=f"rabbit@{other_host}")
+    assert Invocation.remote_host.func(cli) == (None if is_same else other_host)
+
+
+@pytest.mark.parametrize(
+    ("cookie", "is_weak"),
+    [
+        ("x7", True),
+        ("secret cookie here", True),
+        ("SWQOKODSQALRPCLNMEQG", True),
+        ("ab" * 10, True),
+        ("KQZJWUNDPXMEVGTRBHYA", False),
+    ],
+)
+def test_example_cookies_are_weak(monkeypatch: pytest.MonkeyPatch, cookie: str, is_weak: bool) -> None:
+    monkeypatch.setenv("RABBITMQ_ERLANG_COOKIE", cookie)
+    assert is_secret_weak() == is_weak
 
 
 def test_the_cookie_comes_from_the_file_the_variable_or_the_erlang_arguments(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import re
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -21,10 +22,17 @@ from brokers.environment import env
 
 MIN_SECRET_LENGTH: Final = 16
 RELOAD_INTERVAL_S: Final = 2.0
-SHORT_COOKIE_WARNING: Final = (
-    f"the Erlang cookie has fewer than {MIN_SECRET_LENGTH} characters. Anyone who guesses it and can reach this "
-    "machine can join the cluster and read all its data. Give all machines a new one from: openssl rand -hex 32"
+WEAK_COOKIE_WARNING: Final = (
+    f"the Erlang cookie has fewer than {MIN_SECRET_LENGTH} characters, or looks like an example. Anyone who "
+    "guesses it and can reach this machine can join the cluster and read all its data. Give all machines a new one "
+    "from: openssl rand -hex 32"
 )
+_EXAMPLE_COOKIE: Final = re.compile(
+    rb"cookie|secret|rabbit|erlang|cluster|passw|change.?me|example|something|1234567|abcdefg|qwerty"
+    rb"|SWQOKODSQALRPCLNMEQG|^(.{1,8})\1+$",
+    re.IGNORECASE,
+)
+"""Placeholder words, the cookie that most tutorials use, and repetitions."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,10 +43,12 @@ def read_key() -> bytes | None:
     return None if secret is None else derive_key(secret)
 
 
-def is_secret_short() -> bool:
-    """Return whether the join secret is an Erlang cookie that is short enough to guess. Raises ``ConfigError``."""
+def is_secret_weak() -> bool:
+    """Return whether the join secret is an Erlang cookie that is easy to guess. Raises ``ConfigError``."""
     secret = _read_secret()
-    return secret is not None and len(secret) < MIN_SECRET_LENGTH
+    if secret is None or env.is_set_directly("MQ_JOIN_SECRET_FILE"):
+        return False
+    return len(secret) < MIN_SECRET_LENGTH or _EXAMPLE_COOKIE.search(secret) is not None
 
 
 def _read_secret() -> bytes | None:
@@ -47,11 +57,11 @@ def _read_secret() -> bytes | None:
             source, secret = f"MQ_JOIN_SECRET_FILE: {path}", Path(path).read_bytes().strip()
         except OSError as error:
             raise ConfigError(f"MQ_JOIN_SECRET_FILE: cannot read {path}: {error.strerror}") from error
-    elif env.MQ_CONTAINER and (cookie := read_cookie()):
-        source, secret = "the Erlang cookie", cookie
-    # Outside the image, ~/.erlang.cookie may belong to any Erlang program.
     elif env.MQ_PEERS and (variable := env.values.get("RABBITMQ_ERLANG_COOKIE")):
         source, secret = "RABBITMQ_ERLANG_COOKIE", variable.encode().strip()
+    # Outside the image, ~/.erlang.cookie may belong to any Erlang program.
+    elif env.MQ_CONTAINER and env.MQ_ACCEPT_COOKIE is not False and (cookie := read_cookie()):
+        source, secret = "the Erlang cookie", cookie
     else:
         return None
     # RabbitMQ accepts any cookie. The broker's own settings are strict.
@@ -93,7 +103,7 @@ class JoinSecret:
 
     def __init__(self) -> None:
         self._key = read_key()
-        self.is_short = is_secret_short()
+        self.is_weak = is_secret_weak()
 
     def key(self) -> bytes:
         """Return the current key. Raise ``ControlError`` if this machine has no join secret."""
@@ -110,7 +120,7 @@ class JoinSecret:
             await asyncio.sleep(RELOAD_INTERVAL_S)
             try:
                 key = await asyncio.to_thread(read_key)
-                self.is_short = await asyncio.to_thread(is_secret_short)
+                self.is_weak = await asyncio.to_thread(is_secret_weak)
             except ConfigError as error:
                 if str(error) != last_problem:
                     _log.warning("%s; the previous join secret stays in use", error)

@@ -298,8 +298,8 @@ class Node:
     """Up to 20 of the restrictions that this node imposes, largest owner first."""
     allows_remote_guest: bool | None = None
     """True if other machines can log in to this node as guest with the default password."""
-    has_short_cookie: bool | None = None
-    """True if the node's join secret is an Erlang cookie that is short enough to guess."""
+    has_weak_cookie: bool | None = None
+    """True if the node's join secret is an Erlang cookie that is easy to guess."""
 
     @property
     def status(self) -> NodeStatus:

@@ -189,7 +189,7 @@ class Statistics(Component):
             clock_skew=0.0,
             certificate_days=certificate_days,
             allows_remote_guest=guest_check is not None and guest_check.done() and guest_check.result(),
-            has_short_cookie=self._join_secret.is_short,
+            has_weak_cookie=self._join_secret.is_weak,
             version=__version__,
             alarms=tuple(sorted(self._alarms.active)),
             fenced=self._queues.fences.report(),

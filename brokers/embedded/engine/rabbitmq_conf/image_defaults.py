@@ -5,6 +5,7 @@ They are not a file in conf.d, which would override the user's rabbitmq.conf and
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -41,7 +42,13 @@ def default_variables(env: Environment, derived: Mapping[str, str]) -> dict[str,
             ("MQ_MANAGEMENT_LISTEN", "MQ_PROMETHEUS_LISTEN"), join(wildcard_addresses())
         )
     # Definitions replace the default user, and may contain guest.
-    may_have_guest = Environment(configured).MQ_DEFAULT_USER == "guest" or "MQ_DEFINITIONS" in derived
-    if may_have_guest and not env.MQ_PEERS:
+    is_default_guest = Environment(configured).MQ_DEFAULT_USER == "guest"
+    may_have_guest = is_default_guest or "MQ_DEFINITIONS" in derived
+    # RabbitMQ's image allows remote guest with a file in conf.d, which a mounted directory hides.
+    is_hidden = any(
+        os.path.ismount(Path(env.MQ_CONFIG_DIR, name)) for name in ("", "conf.d") if env.MQ_CONFIG_DIR
+    )
+    is_single_guest_node = is_default_guest and "MQ_PEERS" not in configured  # Release 0.9 always allowed it.
+    if is_single_guest_node or (may_have_guest and not is_hidden and not env.MQ_PEERS):
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}

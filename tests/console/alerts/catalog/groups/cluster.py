@@ -147,9 +147,9 @@ ENTRIES: Final = (
         script=all_nodes(lambda at: {"allows_remote_guest": bool(at)}), end_s=60, brokers=EMBEDDED,
     ),
     Entry(
-        "short-cookie", "The nodes get an Erlang cookie that was copied from an example.", "",
-        [Expected("short-cookie", "cookie", "[Rr]eplace")],
-        script=all_nodes(lambda at: {"has_short_cookie": bool(at)}), end_s=60, brokers=EMBEDDED,
+        "weak-cookie", "The nodes get an Erlang cookie that was copied from an example.", "",
+        [Expected("weak-cookie", "cookie", "[Rr]eplace")],
+        script=all_nodes(lambda at: {"has_weak_cookie": bool(at)}), end_s=60, brokers=EMBEDDED,
     ),
     Entry(
         "rolling-restart", "The nodes are stopped gracefully in turn, each for 90 s.", "rabbitmq.com",
