@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control import app_requests
 from brokers.embedded.engine.control.api import Survivor
+from brokers.embedded.engine.control.app_requests import AppRequest
 from brokers.embedded.engine.control.client import ControlClient, Endpoint, client_tls
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
@@ -176,6 +178,40 @@ def test_cluster_forms_and_replaces_lost_volumes(pods: list[Pod], tmp_path: Path
     first.wait_for_members(NAMES, replicas=3)
     third.wait_for(READY)
     assert run(third.machine, DRAIN_SCRIPT) == [str(number) for number in range(20)]
+
+
+def test_join_cluster_forms_a_cluster_and_replaces_a_seed_that_lost_its_volume(pods: list[Pod]) -> None:
+    first, second, third, _ = pods
+
+    def start(pod: Pod) -> None:
+        pod.start(
+            **{"MQ_PEERS": "", "MQ_JOIN_SECRET_FILE": "", "MQ_CONTAINER": "yes", "MQ_NODES": "1"},
+            **{"RABBITMQ_ERLANG_COOKIE": "cookie", "MQ_PROMETHEUS_PORT": "0"},
+        )
+
+    def join(pod: Pod, seed: Pod) -> str:
+        pod.wait_for(READY)
+        with pod.machine.inside():
+            request = AppRequest("join_cluster", seed.host, WAIT_TIMEOUT_S)
+            return "\n".join(app_requests.send(app_requests.local_client(pod.machine.home), request).notes)
+
+    for pod in (first, second, third):
+        start(pod)
+    first.wait_for(READY)
+    run(first.machine, PUBLISH_SCRIPT, 0, 20)
+    with pytest.raises(ControlError, match="holds messages in queue 'orders'"):
+        join(first, second)
+    for pod in (second, third):
+        assert "was moved" in join(pod, first)
+    first.wait_for_members(["node1", "mq-1", "mq-2"], replicas=3)
+
+    first.lose_volume()
+    start(first)
+    first.wait_for(READY)
+    assert "belong to different clusters" in join(second, first)
+    join(first, second)
+    second.wait_for_members(NAMES, replicas=3)
+    assert run(first.machine, DRAIN_SCRIPT) == [str(number) for number in range(20)]
 
 
 def test_clones_are_refused_and_a_removed_machine_returns(pods: list[Pod]) -> None:

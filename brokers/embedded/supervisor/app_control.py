@@ -108,7 +108,7 @@ class AppControl:
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._secret.follow_file()).cancel)
             try:
-                await self._listen(self._host, stack)
+                await self._listen(stack)
             except (OSError, ConfigError) as error:
                 self._supervisor.report(
                     f"warning: stop_app, join_cluster and 'rabbitmqctl -n' cannot work: {error}"
@@ -123,7 +123,8 @@ class AppControl:
         if not self._app.cancelled():
             self._app.result()
 
-    async def _listen(self, host: str, stack: AsyncExitStack) -> None:
+    async def _listen(self, stack: AsyncExitStack) -> None:
+        host = self._host
         path, secret, number = LocalAccess.path(self._home), secrets.token_bytes(SECRET_BYTES), 0
         if host != LOOPBACK:
             self._tls = machine_keys.TlsContexts(path.parent, [machine_keys.certificate(path.parent)])
@@ -212,9 +213,8 @@ class AppControl:
 
     def _restart(self) -> None:
         if self._load_config() is not None:
-            self._layout = replace(
-                self._layout, nodes=None
-            )  # Nodes may have been added since the server started.
+            # Nodes may have been added since the server started.
+            self._layout = replace(self._layout, nodes=None)
         self._start()
 
     async def _stop(self, deadline: float) -> None:
