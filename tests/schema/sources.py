@@ -109,6 +109,7 @@ DESCRIBED_ENCODERS: Final = (
     "credentials",
     "node.cluster.notices",
     "node.cluster.rpc",
+    "supervisor.app_control",
     "supervisor.applicant",
     "supervisor.node_exits",
 )

@@ -7,7 +7,7 @@ reports the node's cluster port to a client that knows only the host.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
@@ -26,6 +26,7 @@ Action = Literal["locate", "stop_app", "reset", "join_cluster", "start_app"]
 
 
 class AppRequest(msgspec.Struct, frozen=True):
+    SINCE_FORMAT: ClassVar[int] = 17
     action: Action
     target: str = ""
     """The host of the node whose cluster to join."""
@@ -33,6 +34,7 @@ class AppRequest(msgspec.Struct, frozen=True):
 
 
 class AppResponse(msgspec.Struct, frozen=True):
+    SINCE_FORMAT: ClassVar[int] = 17
     cluster_port: int
     notes: list[str]
     """The outcomes that the user must know about, such as where data was moved."""
@@ -41,6 +43,7 @@ class AppResponse(msgspec.Struct, frozen=True):
 class LocalAccess(msgspec.Struct, frozen=True):
     """The address and the secret of the running supervisor, for tools that can read the data directory."""
 
+    SINCE_FORMAT: ClassVar[int] = 17
     host: str
     port: int
     secret: bytes
