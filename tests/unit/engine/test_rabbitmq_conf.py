@@ -394,6 +394,10 @@ SIZE_HINT = "cluster_formation.target_cluster_size_hint = 3\n"
     ("text", "expected"),
     [
         (CLASSIC_NODES + SIZE_HINT, CLASSIC_PEERS),
+        (
+            CLASSIC_NODES.replace("cluster_formation.classic_config.nodes", "cluster_nodes.disc"),
+            CLASSIC_PEERS,
+        ),
         (DNS_BACKEND + SIZE_HINT, {"PEERS": "mq.internal", "CLUSTER_SIZE": "3"}),
         ("cluster_formation.classic_config.nodes.1 = rabbit@localhost", {}),
         (

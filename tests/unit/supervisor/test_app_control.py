@@ -250,7 +250,7 @@ def test_a_machine_does_not_mistake_another_one_for_itself(
     )
     assert machine._host == (other_host if is_same else own_host)
     cli = Mock(home=tmp_path, requested_node=f"rabbit@{other_host}")
-    assert Invocation.remote_host.func(cli) == (None if is_same else other_host)
+    assert vars(Invocation)["remote_host"].func(cli) == (None if is_same else other_host)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, convert, 
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
 
 _BACKEND: Final = "cluster_formation.peer_discovery_backend"
-_NODES: Final = "cluster_formation.classic_config.nodes.*"
+_NODES: Final = ("cluster_formation.classic_config.nodes.*", "cluster_nodes*")
 _DNS_NAME: Final = "cluster_formation.dns.hostname"
 _SIZE: Final = "cluster_formation.target_cluster_size_hint"
 _LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1")
@@ -89,12 +89,12 @@ def _peers(entries: Sequence[Entry], context: Context) -> str | None:
         return hosts
     # Without a shared secret, one entry is usually a leftover in the file of a single node.
     if hosts not in _LOCAL_HOSTS and not is_own_host(hosts):
-        _require_unknown_host(hosts, context.find(_NODES)[0], context)
+        _require_unknown_host(hosts, context.find(*_NODES)[0], context)
     return None
 
 
 def _listed_hosts(context: Context) -> str:
-    return join(entry.value.strip("'\"").rpartition("@")[2] for entry in context.find(_NODES))
+    return join(entry.value.strip("'\"").rpartition("@")[2] for entry in context.find(*_NODES))
 
 
 def _require_unknown_host(host: str, entry: Entry, context: Context) -> None:
@@ -133,7 +133,7 @@ def _size(entries: Sequence[Entry], context: Context) -> str | None:
 def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
     """Return the path of the Erlang cookie file, as the default join secret. Both are shared by all machines."""
     home = context.env.values.get("HOME")
-    has_peers = context.find(_NODES, _DNS_NAME) or _uses_kubernetes(context)
+    has_peers = context.find(*_NODES, _DNS_NAME) or _uses_kubernetes(context)
     if context.env.MQ_JOIN_SECRET_FILE or not home or not has_peers:
         return None
     cookie = Path(home, ".erlang.cookie")
@@ -141,9 +141,9 @@ def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
 
 
 FORMATION_RULES: Final = (
-    Rule("MQ_PEERS", (_BACKEND, _NODES, _DNS_NAME), _peers),
-    Rule("MQ_MERGE_PEER_LISTS", (_NODES,), _merges_lists),
+    Rule("MQ_PEERS", (_BACKEND, *_NODES, _DNS_NAME), _peers),
+    Rule("MQ_MERGE_PEER_LISTS", _NODES, _merges_lists),
     Rule("MQ_CLUSTER_SIZE", (_SIZE,), _size),
-    Rule("MQ_JOIN_SECRET_FILE", (_NODES, _DNS_NAME, _BACKEND), _erlang_cookie),
+    Rule("MQ_JOIN_SECRET_FILE", (*_NODES, _DNS_NAME, _BACKEND), _erlang_cookie),
     Rule("MQ_HOST", (_BACKEND, *_KUBERNETES_KEYS), _host),
 )
