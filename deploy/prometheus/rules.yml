@@ -27,10 +27,12 @@ groups:
           min by (cluster, vhost, queue) (
             mqconsole_queue_messages_published_total == bool mqconsole_queue_messages_published_total offset 5m
           )
-      # The size of a backlog at the time when clients collect it.
+      # The size of a backlog at the time when clients collect it. One that has only grown since is not collected.
       - record: queue:rabbitmq_queue_messages_ready:collected2m
         expr: |
-          max by (cluster, vhost, queue) (max_over_time(rabbitmq_detailed_queue_messages_ready[2m]))
+          max by (cluster, vhost, queue) (
+            max_over_time(rabbitmq_detailed_queue_messages_ready[2m]) > rabbitmq_detailed_queue_messages_ready
+          )
           and on (cluster, vhost, queue) increase(mqconsole_queue_messages_delivered_total[2m]) > 0
       # Backlogs that the console's diagnosis dismisses: parked dead letters, the first 15 minutes of a batch in an
       # idle queue, and messages that a periodic job has collected in similar numbers before.
