@@ -505,3 +505,21 @@ def test_the_page_shows_the_remaining_clients(
     assert "app-1 (127.0.0.1:40001, AMQP 0-9-1)" in page
     assert "need only the new address" in admin.get("/clusters/old/migration/prepare/").content.decode()
     assert login_as("operator").get("/clusters/old/migration/").status_code == 403
+
+
+def test_the_operation_shows_the_progress_of_its_queues(
+    registered: Cluster, login_as: Callable[[str], Client]
+) -> None:
+    cursor = {
+        "clients": [{"name": "billing", "peer": "10.0.2.5:50412", "user": "app", "protocol": "AMQP 0-9-1"}],
+        "queues": [{"vhost": "/", "name": "orders", "left": 1200, "status": "has consumers"}],
+    }
+    operation = Operation.objects.create(
+        cluster=registered,
+        kind=MIGRATE,
+        state=Operation.State.RUNNING,
+        params={"vhost": "/", "vhosts": ["/"]},
+        cursor=cursor,
+    )
+    page = login_as("admin").get(f"/clusters/old/operations/{operation.pk}/").content.decode()
+    assert all(text in page for text in ("10.0.2.5:50412", "1,200", "has consumers"))
