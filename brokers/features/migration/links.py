@@ -329,10 +329,14 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
             "RabbitMQ leaves its queues at these upstreams (resource-cleanup-mode is never): %s. Delete them after "
             "the migration, or they grow without a limit."
         ): [key for key, upstream in upstreams.items() if upstream.resource_cleanup_mode == "never"],
-        _("These static shovels are not migrated: %s. Define them as dynamic shovels first."): [
-            LinkKey("shovel", "", link.name) for link in health.shovels if link.type == "static"
-        ],
     }
     for text, keys in findings.items():
         if keys:
             yield text % format_names(sorted({key.name for key in keys}))
+    yield from warn_of_static_shovels(health)
+
+
+def warn_of_static_shovels(health: Health) -> Iterator[str]:
+    if names := sorted({link.name for link in health.shovels if link.type == "static"}):
+        text = _("These static shovels are not migrated: %s. Define them as dynamic shovels first.")
+        yield text % format_names(names)

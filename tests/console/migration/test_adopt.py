@@ -21,8 +21,9 @@ from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.health import Health, Link
 from brokers.adapters.installation import DEFAULT_MAX_CONNECTIONS, Installation, configured_installation
 from brokers.adapters.interfaces.administration import VHost
+from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.shovels import LinkKey
-from brokers.adapters.interfaces.topology import Binding, ResourceKind
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
 from brokers.adapters.types import Queue
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
@@ -374,6 +375,17 @@ def test_a_backlog_that_cannot_move_is_a_risk_of_loss(
     with pytest.raises(CommandError, match=rf"stay on RabbitMQ: {name}\. .*--accept-risk loss"):
         adopt("--finish", "--yes")
     assert name in adopt("--finish", "--yes", "--accept-risk=loss")
+
+
+def test_the_finish_checks_delayed_exchanges_and_static_shovels(registered: Cluster, rabbit: Side) -> None:
+    rabbit.topology().declare_exchange(ExchangeRow("/", "later", DELAYED_EXCHANGE_TYPE))
+    rabbit.messages().stored["/", "later", DELAYED] = [{"due": 1, "position": 0}]
+    rabbit.health_report = Health(shovels=(Link("", "relay", "static", "running"),))
+    record(registered, MIGRATE)
+    with pytest.raises(CommandError, match="not empty: later"):
+        adopt("--finish", "--yes")
+    rabbit.messages().stored.clear()
+    assert "static shovels are not migrated: relay" in adopt("--finish", "--yes")
 
 
 def test_a_rollback_creates_no_administrator_and_no_default_user(rabbit: Side, embedded: Side) -> None:

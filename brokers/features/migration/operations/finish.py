@@ -7,9 +7,12 @@ from typing import Any
 
 from brokers import models
 from brokers.adapters.definition_items import format_items
+from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.features.migration.bridge import count_delayed_messages
 from brokers.features.migration.definitions import missing_definitions, select_items, warn_of_conflicts
-from brokers.features.migration.links import describe_link_problems
+from brokers.features.migration.links import describe_link_problems, warn_of_static_shovels
+from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
 from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
@@ -39,7 +42,11 @@ class Comparison:
             yield text % format_names(sorted(map(describe_client, clients)))
         # An unknown count is not a count of zero.
         queues = filter(is_drained_by_migration, self._queues)
-        if names := [queue_name(*queue.key) for queue in queues if queue.messages != 0]:
+        names = [queue_name(*queue.key) for queue in queues if queue.messages != 0]
+        for vhost in self.vhosts:
+            delayed = count_delayed_messages(VHostView(self._rabbitmq, vhost, ()), vhost)
+            names += [queue_name(vhost, name) for name, _count in delayed]
+        if names:
             text = _("These queues on RabbitMQ are not empty: %s. Migrate their virtual hosts again.")
             yield text % format_names(names)
         yield from describe_link_problems(self._rabbitmq, self._embedded, self.vhosts, to_rabbitmq=False)
@@ -66,6 +73,7 @@ class Comparison:
         if missing := missing_definitions(self._rabbitmq, self._embedded):
             yield _("These definitions exist only on RabbitMQ: %s.") % format_items(missing)
         yield from warn_of_conflicts(self._rabbitmq, self._embedded)
+        yield from warn_of_static_shovels(self._rabbitmq.health() or Health())
         streams = {queue.key: queue.messages or 0 for queue in self._queues if queue.type == "stream"}
         copies = [queue for queue in self._embedded.snapshot().queues if queue.key in streams]
         if names := [queue_name(*copy.key) for copy in copies if (copy.messages or 0) < streams[copy.key]]:
