@@ -52,9 +52,6 @@ from brokers.environment import env
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0
-NO_MESSAGES_SUFFIX: Final = "-no-messages"
-MAX_RECENT_DIRS: Final = 3
-"""How many recent directories without messages are retained. A container in a restart loop adds one per start."""
 
 _T = TypeVar("_T")
 
@@ -270,11 +267,8 @@ class AppControl:
 
     def _set_data_aside(self, config: ClusterConfig) -> None:
         self._layout = replace(self._layout, nodes=1 if _other_nodes(config) else len(config.local_nodes))
-        is_empty = not (self._contents or _other_nodes(config))
-        target = set_data_aside(self._home, NO_MESSAGES_SUFFIX if is_empty else "")
-        # The oldest one is retained too, because it has the definitions from before the restart loop.
-        for outdated in sorted(self._home.glob(f"removed-*{NO_MESSAGES_SUFFIX}"))[1:-MAX_RECENT_DIRS]:
-            shutil.rmtree(outdated)
+        # The directory is never deleted, because a message may have arrived after the count.
+        target = set_data_aside(self._home)
         if self._contents:
             self._note(
                 f"warning: this node {self._contents}. All its data was moved to {target}. To recover it, start "

@@ -43,9 +43,9 @@ class Layout:
     host: str | None
 
 
-def set_data_aside(home: Path, suffix: str = "") -> Path:
+def set_data_aside(home: Path) -> Path:
     """Rename the cluster directory of ``home``, whose nodes must have stopped, and return its new path."""
-    target = home / f"removed-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}{suffix}"
+    target = home / f"removed-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}"
     rename_durably(home / "cluster", target)
     return target
 

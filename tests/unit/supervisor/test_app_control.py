@@ -155,9 +155,7 @@ def test_a_failed_join_leaves_the_data_in_place(
     assert ClusterConfig.load(tmp_path).cluster_id == config.cluster_id
 
 
-def test_repeated_resets_retain_all_messages_but_few_other_directories(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_repeated_resets_delete_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     contents, server, cluster_ids = ["", "", "holds messages", "", "", "", ""], Server(tmp_path), []
     monkeypatch.setattr(app_control, "_find_messages", lambda config: contents.pop(0))
 
@@ -170,7 +168,7 @@ def test_repeated_resets_retain_all_messages_but_few_other_directories(
 
     asyncio.run(scenario())
     retained = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("removed-*/cluster.json"))]
-    assert [cluster_ids.index(content["cluster_id"]) for content in retained] == [0, 2, 4, 5, 6]
+    assert [cluster_ids.index(content["cluster_id"]) for content in retained] == list(range(7))
 
 
 def test_wrong_cookies_are_rejected_and_throttled(tmp_path: Path) -> None:
