@@ -17,6 +17,7 @@ from tests.bench.results import (
     CLASSIC,
     COMPILED,
     DISK,
+    HEADROOM,
     LABELS,
     MOSQUITTO,
     RABBITMQ,
@@ -37,8 +38,6 @@ UNITS: Final = {
     "count": "",
 }
 """The unit for the last word of a metric's name."""
-HEADROOM: Final = 0.5
-"""The fraction of the measured max rate that a sustained load should stay below."""
 
 
 def format_number(value: float) -> str:

@@ -26,6 +26,8 @@ LABELS: Final = {
     DISK: "disk's limit",
 }
 
+HEADROOM: Final = 0.5
+"""The fraction of the measured max rate that a sustained load should stay below."""
 RESULTS_FILE: Final = "benchmarks.json"
 SETUP_TIMED_OUT: Final = "within the time limit of"
 """Part of the error of a run whose setup took too long, which is not a failure of the broker."""

@@ -104,6 +104,8 @@ def test_links_change_sides_and_return(
     embedded.content().import_definitions(definitions_of(absent_items(cluster, embedded.content(), [live])))
     assert links.linked_vhosts(cluster, live) == [live]
     assert "may refer to RabbitMQ itself" in " ".join(links.link_warnings(cluster, [live]))
+    [risk] = links.link_risks(cluster, embedded, [live])
+    assert "counted: copies." in risk.text, "the backlog of the upstream can be counted"
     confirmed: set[int] = set()
     received: dict[str, set[int]] = {queue: set() for queue in QUEUES}
 

@@ -32,6 +32,7 @@ from brokers.adapters.link_definitions import (
 )
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.risks import Risk
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -145,6 +146,12 @@ class _LinkTransfer:
             else:
                 yield from self._start_then_stop()
 
+    def has_unknown_backlog(self) -> bool:
+        """Return whether stopping the link on RabbitMQ deletes a queue whose messages cannot be counted."""
+        if isinstance(shovel := self._definition, ShovelDefinition):
+            return shovel.src_exchange is not None and not all(uri.is_local for uri in shovel.src_uris)
+        return self._definition is not None and self._copies_messages() and self._count_backlog() is None
+
     def _stop_then_start(self) -> Iterator[str]:
         self._old.cluster.shovels().set_paused(self._key, True)
         yield _("stopping")
@@ -231,9 +238,9 @@ class _LinkTransfer:
             return None
         if isinstance(definition, UpstreamDefinition) and self._old.is_rabbitmq:
             return self._count_upstream_queues(definition, links)
-        if self._old.is_rabbitmq:
+        if isinstance(definition, ShovelDefinition) and self._old.is_rabbitmq:
             # A shovel's own queue is exclusive, and the applications have left. Its count is seconds old.
-            vhosts = {uri.vhost or "/" for uri in definition.uris if uri.is_local}
+            vhosts = {uri.vhost or "/" for uri in definition.src_uris if uri.is_local}
             queues = self._old.cluster.snapshot().queues
             return (
                 sum(queue.ready or 0 for queue in queues if queue.exclusive and queue.vhost in vhosts) or None
@@ -270,6 +277,22 @@ class _LinkTransfer:
         except ClusterError as error:
             logger.info("cannot count the backlog of upstream %r at %s: %s", self._key.name, uri, error)
             return None
+
+
+def link_risks(rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str]) -> Iterator[Risk]:
+    """Yield a risk of loss if links of ``vhosts`` could be stopped on RabbitMQ before they have caught up."""
+    old, new = _Side(rabbitmq, is_rabbitmq=True), _Side(embedded, is_rabbitmq=False)
+    if names := [
+        key.name
+        for key, item in _read_links(rabbitmq, vhosts).items()
+        if not item["paused"] and _LinkTransfer(key, item, old, new).has_unknown_backlog()
+    ]:
+        text = _(
+            "RabbitMQ deletes the backlog of these links when they stop, and it cannot be counted: %s. For an "
+            "upstream, enable rabbitmq_federation_management, and allow its address in MQ_OUTGOING_ALLOWED. "
+            "Otherwise, check at their source that they keep up."
+        )
+        yield Risk("loss", text % format_names(names))
 
 
 def describe_link_problems(

@@ -199,15 +199,19 @@ class Command(BaseCommand):
         for vhost in sorted(vhosts, key=lambda name: state.find_open(MIGRATE, name) is None):
             # Virtual hosts that links connect migrate together, and a client can return to RabbitMQ.
             usage = read_usage(self._row.adapter()).get(vhost)
-            if usage and (
-                usage.messages or usage.clients or not MigrationState(self._row).is_migrated(vhost)
-            ):
+            # The usage omits streams and links, so a virtual host that the user has named always runs.
+            is_due = vhost == self._options["vhost"] or not MigrationState(self._row).is_migrated(vhost)
+            if usage and (is_due or usage.messages or usage.clients):
                 self._run(MIGRATE, {"vhost": vhost})
 
     def _run(self, name: str, values: Mapping[str, Any]) -> None:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
         operation = MigrationState(self._row).find_open(name, values.get("vhost"))
         if operation and set(self._options["accept_risk"]) - set(operation.params.get("accept_risks", ())):
+            self._print(
+                f"To accept further risks, operation {operation.pk} will be canceled and planned again."
+            )
+            self._ask()
             worker.cancel(operation)  # Its parameters cannot change, and its successor continues the work.
             run_operation(operation, self)
             operation = None
@@ -235,11 +239,15 @@ class Command(BaseCommand):
         self._print(f"\nNext step: {kind.title}\n{_format_list(text.splitlines())}")
         if self._row.settings != self._stored_settings:
             self._print(_format_list([f"The console will store the login of {self._row.settings['user']}."]))
+        self._ask()
+        self._save_cluster()
+        return runner.confirm(kind, self._row, plan)
+
+    def _ask(self) -> None:
+        """Raise ``NotConfirmed`` unless the user confirms the step that was printed last."""
         if not self._options["yes"] and not (sys.stdin.isatty() and input("Continue? [y/N] ").lower() == "y"):
             self._print("This step was not run. To run it without a prompt, add --yes.")
             raise NotConfirmed
-        self._save_cluster()
-        return runner.confirm(kind, self._row, plan)
 
     def _save_cluster(self) -> None:
         row = self._row

@@ -38,11 +38,10 @@ from brokers.features.migration.usage import list_clients
 from brokers.features.moves import shovels as move_shovels
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
-from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command
+from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed
 from brokers.models import Cluster, Operation
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench import results
-from tests.bench.report import HEADROOM
 from tests.console.fakes.clients import connection
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent
@@ -152,7 +151,7 @@ def test_the_limits_are_those_of_the_engine_and_the_benchmarks() -> None:
     measured = results.load(SOURCE_ROOT / "docs" / results.RESULTS_FILE)
     for build, rates in assessment.PLANNED_RATES_PER_S.items():
         for name, rate in rates.items():
-            assert rate == float(f"{(measured[name].median(build, 'rate') or 0) * HEADROOM:.2g}"), (
+            assert rate == float(f"{(measured[name].median(build, 'rate') or 0) * results.HEADROOM:.2g}"), (
                 build,
                 name,
             )
@@ -449,6 +448,10 @@ def test_a_newly_accepted_risk_replaces_the_open_migration(
 ) -> None:
     stuck = runner.confirm(MigrateVHost(), registered, plan_migration(registered))
     monkeypatch.setattr(worker, "resume", Mock(side_effect=AssertionError))
+    assert "This step was not run" in adopt("--accept-risk=loss")
+    stuck.refresh_from_db()
+    assert stuck.state in Operation.OPEN_STATES
+    monkeypatch.setattr(Command, "_ask", Mock(side_effect=[None, NotConfirmed]))
     assert "Next step: Migrate virtual host" in adopt("--accept-risk=loss")
     stuck.refresh_from_db()
     assert stuck.state == Operation.State.CANCELLED
@@ -473,6 +476,30 @@ def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
     assert not list_clients(rabbit)
     monkeypatch.setattr(FakeShovels, "is_paused", lambda *args: True)
     assert list_clients(rabbit)
+
+
+@pytest.mark.parametrize(
+    ("component", "value", "is_risk"),
+    [
+        ("shovel", {"src-uri": "amqp://partner", "src-exchange": "news", "dest-uri": "amqp://"}, True),
+        ("shovel", {"src-uri": "amqp://partner", "src-queue": "news", "dest-uri": "amqp://"}, False),
+        ("shovel", {"src-uri": "amqp://", "src-exchange": "news", "dest-uri": "amqp://partner"}, False),
+        ("federation-upstream", {"uri": "amqp://partner"}, True),
+    ],
+)
+def test_a_backlog_that_cannot_be_counted_is_a_risk_of_loss(
+    registered: Cluster, rabbit: Side, component: str, value: dict[str, str], is_risk: bool
+) -> None:
+    rabbit.define("parameters", component=component, name="partner", value=value)
+    rabbit.health_report = Health(unreadable={"federation": "The plugin is not enabled."})
+    assert ("cannot be counted: partner" in plan_migration(registered).refusal) is is_risk
+
+
+def test_a_named_virtual_host_is_migrated_again(registered: Cluster) -> None:
+    for kind in (PREPARE, MIGRATE):
+        record(registered, kind)
+    assert "Next step: Migrate" not in adopt()
+    assert "Next step: Migrate" in adopt("--vhost=/")
 
 
 def test_a_shovel_forwards_its_own_queue_before_it_stops(

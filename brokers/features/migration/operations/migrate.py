@@ -20,7 +20,7 @@ from brokers.adapters.types import Queue
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge, count_delayed_messages
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
-from brokers.features.migration.links import describe_link_problems, linked_vhosts, transfer_links
+from brokers.features.migration.links import describe_link_problems, link_risks, linked_vhosts, transfer_links
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
@@ -155,6 +155,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             if publishers and queue.vhost == vhost
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
+        if not self.to_rabbitmq:
+            risks += link_risks(old, new_row.adapter(), vhosts)
         return Plan(
             tuple(line % values for line in lines),
             (*warnings, *self._warnings(views, clients)),
