@@ -118,6 +118,10 @@ class NodeDetail(ResponseSchema):
     unroutable_exchanges: list[str] = Field(description="The exchanges that receive most of these messages.")
     expired_queues: dict[str, int] = Field(description="Messages lost with queues that have just expired.")
     session_takeovers: dict[str, int] = Field(description="Recent MQTT session takeovers, by client ID.")
+    allows_remote_guest: bool | None = Field(
+        description="Other machines can log in with the default guest user."
+    )
+    has_weak_cookie: bool | None = Field(description="The Erlang cookie is easy to guess.")
 
 
 class NodeList(ResponseSchema):
