@@ -289,6 +289,7 @@ class QueueDetail(ResponseSchema):
     message_ttl: int | None = Field(description="Milliseconds, set by argument or policy.")
     max_length: int | None
     max_bytes: int | None
+    gets: int | None = Field(description="Calls of `basic.get`, also on an empty queue. Null if not counted.")
     group_header: str | None = Field(description="The header that assigns messages to message groups.")
     gate: DeliveryGateDetail | None = Field(
         description="Null without a pause, rate limit or circuit breaker."
