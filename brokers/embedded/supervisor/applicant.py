@@ -41,8 +41,8 @@ MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0
 JOIN_RETRY_INTERVAL_S: Final = 2.0
 MEMBER_CONTACT_TIMEOUT_S: Final = 8.0
-"""How long a machine that lists only itself waits before it founds a cluster. If it has lost its volume, the
-members call within this time (see ``formation.REVIEW_INTERVAL_S``), and it joins them instead.
+"""The delay before a machine that lists only itself founds a cluster. If a member contacts it during this time
+(see ``formation.REVIEW_INTERVAL_S``), it joins that member's cluster instead.
 """
 REMINDER_INTERVAL_S: Final = 60.0
 """An unchanged reason for waiting is reported again after this time."""

@@ -12,7 +12,12 @@ from brokers import models
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, QueueBehavior, ResourceKind
+from brokers.adapters.interfaces.topology import (
+    DELAYED_EXCHANGE_TYPE,
+    ExchangeRow,
+    QueueBehavior,
+    ResourceKind,
+)
 from brokers.adapters.types import Queue
 from brokers.features.migration.direction import (
     OPPOSITE,
@@ -336,7 +341,7 @@ class VHostBridge:
             is_obstacle = phase.cutover_at and history.has_consumers("old", phase.now)
             if left != 0 or problem or is_obstacle or (history.shovel and route.status != _("moving")):
                 rows.append((route.name, left, problem or route.status))
-        for name, count in count_delayed_messages(views["old"], self.vhost):
+        for name, count in count_delayed_messages(self.clusters["old"], views["old"].exchanges):
             self.remaining += 1 if count is None else count
             rows.append((name, count, _("waiting in the delayed exchange")))
         names = {route.name for route in routes.values()}
@@ -347,10 +352,12 @@ class VHostBridge:
         self.unreachable = [name for view in views.values() for name in view.unreachable_queues()]
 
 
-def count_delayed_messages(view: VHostView, vhost: str) -> Iterator[tuple[str, int | None]]:
+def count_delayed_messages(
+    cluster: Cluster, exchanges: Mapping[str, ExchangeRow]
+) -> Iterator[tuple[str, int | None]]:
     """Yield the name and the message count (None if unknown) of each delayed exchange that is not empty."""
-    for name, exchange in view.exchanges.items():
+    for name, exchange in exchanges.items():
         if exchange.type == DELAYED_EXCHANGE_TYPE:
-            count = view.cluster.messages().delayed_summary((vhost, name)).messages
+            count = cluster.messages().delayed_summary((exchange.vhost, name)).messages
             if count != 0:
                 yield name, count

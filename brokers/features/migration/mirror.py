@@ -19,7 +19,7 @@ from typing import Final
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import Binding, ResourceKind
+from brokers.adapters.interfaces.topology import Binding, ExchangeRow, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
@@ -46,6 +46,10 @@ def delete_stand_in(cluster: Cluster, queue: Queue, *, if_empty: bool) -> None:
         cluster.topology().delete_queue(queue.key, if_unused=True, if_empty=if_empty)
 
 
+def read_exchanges(cluster: Cluster, vhost: str) -> dict[str, ExchangeRow]:
+    return {row.name: row for row in all_rows(cluster.topology().exchanges, replace(ALL, vhost=vhost))}
+
+
 class VHostView:
     """The queues, exchanges and bindings of a virtual host on one side, as of one poll. Raises ``ClusterError``."""
 
@@ -58,9 +62,7 @@ class VHostView:
             and not queue.mqtt_role
             and (STAND_IN_ARGUMENT in queue.arguments or not queue.name.startswith(CONSOLE_PREFIXES))
         }
-        self.exchanges = {
-            row.name: row for row in all_rows(self.topology.exchanges, replace(ALL, vhost=vhost))
-        }
+        self.exchanges = read_exchanges(cluster, vhost)
         bindings = all_rows(lambda query: self.topology.bindings(vhost, query=query))
         self.move_exchanges = {item.source for item in bindings if item.source.startswith(MOVE_PREFIX)}
         self.bindings: dict[tuple[ResourceKind, str], list[Binding]] = {}

@@ -12,7 +12,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.features.migration.bridge import count_delayed_messages
 from brokers.features.migration.definitions import missing_definitions, select_items, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, warn_of_static_shovels
-from brokers.features.migration.mirror import VHostView
+from brokers.features.migration.mirror import read_exchanges
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
 from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
@@ -44,7 +44,7 @@ class Comparison:
         queues = filter(is_drained_by_migration, self._queues)
         names = [queue_name(*queue.key) for queue in queues if queue.messages != 0]
         for vhost in self.vhosts:
-            delayed = count_delayed_messages(VHostView(self._rabbitmq, vhost, ()), vhost)
+            delayed = count_delayed_messages(self._rabbitmq, read_exchanges(self._rabbitmq, vhost))
             names += [queue_name(vhost, name) for name, _count in delayed]
         if names:
             text = _("These queues on RabbitMQ are not empty: %s. Migrate their virtual hosts again.")

@@ -21,7 +21,7 @@ from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge, count_delayed_messages
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, link_risks, linked_vhosts, transfer_links
-from brokers.features.migration.mirror import VHostView
+from brokers.features.migration.mirror import VHostView, read_exchanges
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
 from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
@@ -353,7 +353,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 yield _("%(queue)s was not moved completely. %(reason)s") % values
         names = [queue.name for queue in _read_queues(old, params.vhosts) if queue.messages != 0]
         for vhost in params.vhosts:
-            names += [name for name, _count in count_delayed_messages(VHostView(old, vhost, ()), vhost)]
+            names += [name for name, _count in count_delayed_messages(old, read_exchanges(old, vhost))]
         if names:
             yield _("Messages remain in %s. Run the operation again.") % format_names(names)
         yield from describe_link_problems(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
