@@ -9,7 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.node.resource_limits import ResourceLimits, available_memory
+from brokers.embedded.engine.rabbitmq_conf.image_defaults import mark_new_data
 from brokers.embedded.supervisor.config_check import check_configuration
 from mqconsole.container import users
 from mqconsole.container.entrypoint import StartRefused, choose_console_mode, resolve_command
@@ -43,6 +45,16 @@ def test_guest_is_remote_only_by_default(
     tmp_path: Path, conf: str, environment: dict[str, str], loopback_users: str | None
 ) -> None:
     assert derive(tmp_path, conf, **environment).get("MQ_LOOPBACK_USERS") == loopback_users
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_an_upgrade_does_not_open_guest_in_a_cluster(tmp_path: Path, is_upgraded: bool) -> None:
+    if not is_upgraded:
+        mark_new_data(tmp_path)
+    ClusterConfig.ensure(tmp_path, 1)
+    mark_new_data(tmp_path)
+    derived = derive(tmp_path, RABBITMQ_SERVER_START_ARGS="-rabbit cluster_nodes [rabbit@a,rabbit@b]")
+    assert derived.get("MQ_LOOPBACK_USERS") == (None if is_upgraded else "none")
 
 
 def test_a_mounted_configuration_directory_restricts_guest_in_a_cluster(tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ from brokers.embedded.engine.core.formation import (
 from brokers.embedded.engine.hosts import is_ip_address, is_own_host, is_same_host
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
+from brokers.embedded.engine.rabbitmq_conf.image_defaults import mark_new_data
 from brokers.embedded.supervisor.app_control import AppControl, ignore_unused_cookie
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
 from brokers.embedded.supervisor.discovery import Discovery, member_from_config
@@ -83,6 +84,7 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
     if env.MQ_CONTAINER:
+        mark_new_data(layout.home)
         ignore_unused_cookie(layout.home, supervisor.report)
     if is_secret_weak():
         supervisor.report(f"warning: {WEAK_COOKIE_WARNING}")

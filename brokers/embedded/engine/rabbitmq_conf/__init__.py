@@ -72,7 +72,7 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
         configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
     if env.MQ_CONTAINER:
         derived = {name: setting.value for name, setting in configuration.settings.items()}
-        for name, value in image_defaults.default_variables(env, derived).items():
+        for name, value in image_defaults.default_variables(env, derived, home).items():
             configuration.settings[name] = Setting(value, (Entry(name, value, image_defaults.ORIGIN, home),))
     supported = set(context.find(*(key for rule in RULES for key in rule.keys)))
     for entry in sources.entries.values():

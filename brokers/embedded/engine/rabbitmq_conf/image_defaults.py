@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.engine.config import DEFAULT_AMQP_PORT
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, ClusterConfig
+from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.hosts import wildcard_addresses
 from brokers.embedded.engine.rabbitmq_conf.rules import join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
@@ -19,6 +20,14 @@ from brokers.environment import Environment
 ORIGIN: Final = "image default"
 _DATA_DIR_VARIABLES: Final = frozenset({"RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"})
 """Variables from which the image derives its data directory. They get no warning about being ignored."""
+_NEW_DATA_FILE: Final = "created-after-0.9"
+"""Marks a home for which ``guest`` may be remote wherever RabbitMQ allows that. An upgrade must not open it."""
+
+
+def mark_new_data(home: Path) -> None:
+    """Record that the current defaults apply to ``home``, unless it already has a cluster."""
+    if not ClusterConfig.path(home).exists():
+        write_atomically(home / _NEW_DATA_FILE, b"")
 
 
 def add_default_entries(entries: Mapping[str, Entry], env: Environment) -> dict[str, Entry]:
@@ -30,7 +39,7 @@ def add_default_entries(entries: Mapping[str, Entry], env: Environment) -> dict[
     return merged
 
 
-def default_variables(env: Environment, derived: Mapping[str, str]) -> dict[str, str]:
+def default_variables(env: Environment, derived: Mapping[str, str], home: Path) -> dict[str, str]:
     """Return the defaults of the variables that neither ``env`` nor the files (``derived``) have set."""
     configured = {**{name: value for name, value in env.values.items() if value}, **derived}
     # A deployment that has only changed its image has no other broker that could run its links.
@@ -50,6 +59,7 @@ def default_variables(env: Environment, derived: Mapping[str, str]) -> dict[str,
         os.path.ismount(Path(env.MQ_CONFIG_DIR, name)) for name in ("", "conf.d") if env.MQ_CONFIG_DIR
     )
     is_single_guest_node = is_default_guest and "MQ_PEERS" not in configured  # Release 0.9 always allowed it.
-    if is_single_guest_node or (may_have_guest and not is_hidden and not env.MQ_PEERS):
+    is_new_data = (home / _NEW_DATA_FILE).exists() or not ClusterConfig.path(home).exists()
+    if is_single_guest_node or (is_new_data and may_have_guest and not is_hidden and not env.MQ_PEERS):
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}
