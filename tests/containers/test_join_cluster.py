@@ -119,6 +119,27 @@ def test_entry_points_form_a_cluster_that_survives_their_repetition(
     assert second.exec("python", "-c", DRAIN_SCRIPT).stdout.split() == MESSAGES
 
 
+def test_a_node_that_lost_its_volume_joins_again_when_its_messages_were_consumed(
+    podman: Podman, image: str
+) -> None:
+    seed, second, third = (start(podman, image, host, MQ_CONSOLE_MODE="off") for host in HOSTS)
+    for node in (second, third):
+        node.wait_for_log(READY)
+        node.exec("rabbitmqctl", "join_cluster", "rabbit@mq1")
+    second.exec("python", "-c", PUBLISH_SCRIPT)
+    wait_for_voters(second, 3)
+    seed.remove()
+    podman.run("kill", "--signal=STOP", "mq2", "mq3")  # This stops only their supervisors.
+    seed = start(podman, image, "mq1", MQ_CONSOLE_MODE="off")
+    seed.wait_for_log(READY)
+    seed.exec("python", "-c", PUBLISH_SCRIPT)
+    podman.run("kill", "--signal=CONT", "mq2", "mq3")
+    second.wait_for_log("holds messages in queue 'orders'")
+    assert seed.exec("python", "-c", DRAIN_SCRIPT).stdout.split() == MESSAGES
+    wait_for_voters(seed, 3)
+    assert seed.exec("python", "-c", DRAIN_SCRIPT).stdout.split() == MESSAGES
+
+
 def test_an_init_job_forms_a_cluster_and_a_forgotten_node_joins_again(podman: Podman, image: str) -> None:
     seed, second, third = (start(podman, image, host) for host in HOSTS)
     for node in (seed, second):

@@ -101,8 +101,10 @@ def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_
     )
     first.remove()
     first = start_listed(podman, image, "first", ["first"])
-    first.wait_for_log(READY)
-    assert "orders" in first.exec("rabbitmqctl", "list_queues").stdout
+    # If no member contacts it in time, it starts alone, and a member then makes it join.
+    until_ready(
+        lambda: "orders" in first.exec("rabbitmqctl", "list_queues", check=False).stdout, "it has joined"
+    )
 
 
 def test_a_node_that_waits_for_its_peers_passes_ping_but_serves_no_clients(

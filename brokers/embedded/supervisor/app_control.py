@@ -38,7 +38,7 @@ from brokers.embedded.engine.control.erlang_cookie import own_node_name, read_co
 from brokers.embedded.engine.control.join_secret import JoinSecret, check_presented_certificate, read_key
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed, conflict
 from brokers.embedded.engine.control.server import ControlServer
-from brokers.embedded.engine.core.formation import Conflict, Removed, review_membership
+from brokers.embedded.engine.core.formation import Conflict, Member, Removed, find_strays, review_membership
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.files import rename_durably, write_atomically
@@ -52,6 +52,11 @@ from brokers.environment import env
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0
+MIN_RECALL_INTERVAL_S: Final = 5.0
+MAX_RECALL_INTERVAL_S: Final = 60.0
+RECALL_TIMEOUT_S: Final = 120.0
+REFUSE_CLIENTS_S: Final = 120.0
+"""The time for counting a node's messages and stopping it. If the stop is abandoned, clients can then return."""
 
 _T = TypeVar("_T")
 
@@ -104,6 +109,8 @@ class AppControl:
         self._start()
         async with AsyncExitStack() as stack:
             stack.callback(asyncio.create_task(self._secret.follow_file()).cancel)
+            if self._host != LOOPBACK:
+                stack.callback(asyncio.create_task(self._recall_strays()).cancel)
             try:
                 await self._listen(stack)
             except (OSError, ConfigError) as error:
@@ -136,6 +143,42 @@ class AppControl:
             self._supervisor.report(
                 f"anyone with the Erlang cookie can join and administer this node at {host}:{number}"
             )
+
+    async def _recall_strays(self) -> None:
+        """Run ``join_cluster`` on each member that lost its volume and started alone, until it has joined.
+
+        That command refuses while the machine holds messages, so it joins only after they were consumed.
+        """
+        interval_s = MIN_RECALL_INTERVAL_S
+        while True:
+            await asyncio.sleep(interval_s)
+            try:
+                for host in await self._find_strays():
+                    self._supervisor.report(f"{host} lost its data and runs alone; asking it to join again")
+                    client = app_requests.remote_client(host, self._secret.key())
+                    request = AppRequest("join_cluster", self._host, RECALL_TIMEOUT_S)
+                    await in_daemon_thread(partial(app_requests.send, client, request))
+                interval_s = MIN_RECALL_INTERVAL_S
+            except (ControlError, ConfigError) as error:
+                interval_s = min(2 * interval_s, MAX_RECALL_INTERVAL_S)
+                self._supervisor.report(
+                    f"warning: cannot bring a member back (will retry in {interval_s:g} s): {error}"
+                )
+
+    async def _find_strays(self) -> list[str]:
+        config = None if self._is_stopped else self._load_config()
+        if config is None or not _other_nodes(config):
+            return []
+        discovery = self._discover_members(config)
+        me = await discovery.ask_own_node()
+        # Without a majority, this machine may be the one with the outdated volume.
+        if not (isinstance(me, Member) and me.is_serving) or all(node.connected_boot for node in me.nodes):
+            return []
+        return find_strays(me, await discovery.ask_all())
+
+    def _discover_members(self, config: ClusterConfig) -> Discovery:
+        peers = tuple(Peer(node.host, node.peer) for node in _other_nodes(config))
+        return Discovery(PeerList(peers, len(peers)), self._secret, config.host, config.local_nodes[0].peer)
 
     def _lookup_secret(self, hello: dict[str, Any]) -> bytes | None:
         if (invitation := hello.get("invitation")) is None:
@@ -216,19 +259,22 @@ class AppControl:
 
     async def _stop(self, deadline: float) -> None:
         if not self._is_stopped:
-            self._contents = await self._describe_contents(deadline)
+            self._contents = await self._describe_contents(deadline, is_final=True)
             self._supervisor.report("stopping the broker until 'rabbitmqctl start_app'")
             self._is_stopped = True
             self._app.cancel()
             await asyncio.wait([self._app])
 
-    async def _describe_contents(self, deadline: float) -> str:
-        """Describe a message that a standalone node holds. Wait for a node that is still starting."""
+    async def _describe_contents(self, deadline: float, *, is_final: bool) -> str:
+        """Describe a message that a standalone node holds. Wait for a node that is still starting.
+
+        With ``is_final``, first disconnect its clients, so that no message is confirmed after the count.
+        """
 
         def describe() -> str:
             config = self._load_config()  # Read again, because a node may join meanwhile.
             # A member must be able to stop without a majority.
-            return "" if config is None or _other_nodes(config) else _find_messages(config)
+            return "" if config is None or _other_nodes(config) else _find_messages(config, is_final)
 
         try:
             return await _retry(describe, deadline)
@@ -237,19 +283,14 @@ class AppControl:
 
     async def _is_member(self, config: ClusterConfig) -> bool:
         """Return whether this machine shares a cluster with others, none of which confirms its removal."""
-        peers = tuple(Peer(node.host, node.peer) for node in _other_nodes(config))
-        if not peers or read_key() is None:
-            return bool(peers)
-        discovery = Discovery(
-            PeerList(peers, len(peers)), self._secret, config.host, config.local_nodes[0].peer
-        )
-        local_ids, answers = {node.id for node in config.local_nodes}, await discovery.ask_all()
-        verdict = review_membership(member_from_config(config), local_ids, len(peers), answers)
+        others = _other_nodes(config)
+        if not others or read_key() is None:
+            return bool(others)
+        local_ids = {node.id for node in config.local_nodes}
+        answers = await self._discover_members(config).ask_all()
+        verdict = review_membership(member_from_config(config), local_ids, len(others), answers)
         if isinstance(verdict, Conflict):
-            self._note(
-                f"warning: {verdict.description}. If a member lost its volume and started alone, run "
-                f"'rabbitmqctl join_cluster rabbit@{config.host}' on it"
-            )
+            self._note(f"warning: {verdict.description}")
         return not isinstance(verdict, Removed)
 
     async def _reset(self) -> None:
@@ -267,7 +308,6 @@ class AppControl:
 
     def _set_data_aside(self, config: ClusterConfig) -> None:
         self._layout = replace(self._layout, nodes=1 if _other_nodes(config) else len(config.local_nodes))
-        # The directory is never deleted, because a message may have arrived after the count.
         target = set_data_aside(self._home)
         if self._contents:
             self._note(
@@ -313,6 +353,8 @@ class AppControl:
                 "only a machine with one node can join a cluster; unset MQ_NODES, and use a new volume"
             )
         was_running = not self._is_stopped  # RabbitMQ 4.1 and later need no stop_app and start_app.
+        if was_running:  # A refusal need not interrupt the node's clients.
+            _require_empty(await self._describe_contents(deadline, is_final=False))
         try:
             await self._stop(deadline)
             config = self._load_config()
@@ -321,11 +363,7 @@ class AppControl:
                     f"{_other_nodes(config)[0].host} has just joined this node, and would be left without it. "
                     f"Let all nodes join {target}, or start them one after another"
                 )
-            if self._contents:
-                raise conflict(
-                    f"this node {self._contents}, and joining replaces its data. Consume or move the messages, or "
-                    "run 'rabbitmqctl stop_app' and 'rabbitmqctl reset' to move the data aside, and join again"
-                )
+            _require_empty(self._contents)
             await self._apply(seed, config, deadline)
         finally:
             if (
@@ -380,6 +418,14 @@ async def _retry(attempt: Callable[[], _T], deadline: float) -> _T:
         interval_s = min(2 * interval_s, MAX_RETRY_INTERVAL_S)
 
 
+def _require_empty(contents: str) -> None:
+    if contents:
+        raise conflict(
+            f"this node {contents}, and joining replaces its data. Consume or move the messages, or "
+            "run 'rabbitmqctl stop_app' and 'rabbitmqctl reset' to move the data aside, and join again"
+        )
+
+
 def _other_nodes(config: ClusterConfig) -> list[NodeConfig]:
     return [node for node in config.nodes if node.host != config.host]
 
@@ -392,9 +438,11 @@ def _find_cluster(host: str, key: bytes) -> tuple[Endpoint, str]:
     return endpoint, state["member"].cluster_id
 
 
-def _find_messages(config: ClusterConfig) -> str:
+def _find_messages(config: ClusterConfig, is_final: bool) -> str:
     """Describe the first queue or delayed exchange that holds messages, if any. Raises ``ControlError``."""
     control = ControlClient.from_config(config)
+    for local in config.local_nodes if is_final else ():
+        control.send(api.RefuseClients(seconds=REFUSE_CLIENTS_S), node=local.name)
     snapshot = control.send(api.GetSnapshot())
     if any(node["state"] not in ("running", "draining") for node in snapshot["nodes"]):
         raise protocol.unavailable("the node is still starting")

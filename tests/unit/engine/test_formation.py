@@ -97,6 +97,15 @@ def test_membership_review() -> None:
     ]
 
 
+def test_a_first_machine_that_started_alone_does_not_stop_the_members() -> None:
+    me, stray = member("c", is_serving=False), member("a", "y", hosts="a")
+    verdict = formation.review_membership(me, {3}, 1, {"a": stray})
+    assert isinstance(verdict, Conflict)
+    assert not verdict.is_outsider
+    others: dict[str, Answer] = {"b": member("b", "z", hosts="bd"), "e": member("e", "w", hosts="e")}
+    assert formation.find_strays(me, {"a": stray, **others}) == ["a"]
+
+
 def test_copy_cannot_stop_the_original() -> None:
     original = member("c")
     copy = replace(

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -20,7 +21,7 @@ from brokers.embedded.engine.control.app_requests import Action, AppRequest, Loc
 from brokers.embedded.engine.control.client import Endpoint
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.control.join_secret import derive_key, is_secret_weak, read_key
-from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.control.protocol import ControlError, conflict
 from brokers.embedded.engine.core.formation import KnownNode, Member
 from brokers.embedded.engine.peer_list import Peer, PeerList
 from brokers.embedded.supervisor import app_control, formation
@@ -43,7 +44,7 @@ def _container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("MQ_CLUSTER_LISTEN", LOOPBACK)
     monkeypatch.setenv("RABBITMQ_NODENAME", "rabbit@mq2")
     monkeypatch.setenv("RABBITMQ_ERLANG_COOKIE", COOKIE.decode())
-    monkeypatch.setattr(app_control, "_find_messages", lambda config: "holds messages")
+    monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: "holds messages")
     monkeypatch.setattr(app_control, "_find_cluster", lambda host, key: (None, "another cluster"))
 
 
@@ -100,10 +101,53 @@ def test_a_standalone_node_with_messages_refuses_to_join_until_its_data_is_moved
     (moved,) = tmp_path.glob("removed-*/cluster.json")
     assert config.cluster_id in moved.read_text()
     assert [(layout.host, layout.nodes) for layout in server.starts] == [
-        ("mq2", None),
-        ("mq2", None),
+        ("mq2", None),  # The refusal has not restarted it.
         ("mq2", 1),
     ]
+
+
+def test_a_message_that_arrives_before_the_clients_are_disconnected_prevents_the_join(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, server = ClusterConfig.ensure(tmp_path, 1, host="mq2"), Server(tmp_path)
+    monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: "holds messages" * is_final)
+
+    async def scenario() -> None:
+        async with server.running():
+            with pytest.raises(ControlError, match="holds messages"):
+                await server.send("join_cluster", "mq1")
+
+    asyncio.run(scenario())
+    assert (ClusterConfig.load(tmp_path), len(server.starts)) == (config, 2)
+
+
+def test_a_member_asks_a_machine_that_started_alone_to_join_until_it_agrees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = ClusterConfig.ensure(tmp_path, 1, host="mq2")
+    replace(config, nodes=(*config.nodes, NodeConfig.from_amqp_port(5672, 2, "mq1", "mq1"))).save()
+    nodes = KnownNode(1, "mq2", "mq2", "", connected_boot=1), KnownNode(2, "mq1", "mq1", "")
+    me = Member("mq2", config.cluster_id, True, nodes)
+    own_answers = AsyncMock(side_effect=chain([replace(me, is_serving=False)], repeat(me)))
+    monkeypatch.setattr(Discovery, "ask_own_node", own_answers)
+    stray = Member("mq1", "after the loss of its volume", True, nodes[1:])
+    monkeypatch.setattr(Discovery, "ask_all", AsyncMock(return_value={"mq1": stray}))
+    monkeypatch.setattr(app_control, "MIN_RECALL_INTERVAL_S", 0)
+    requests: list[tuple[int, str, str]] = []
+
+    def refuse(client: object, request: AppRequest) -> None:
+        requests.append((own_answers.call_count, request.action, request.target))
+        raise conflict("this node holds messages")
+
+    monkeypatch.setattr(app_requests, "send", refuse)
+
+    async def scenario() -> None:
+        async with Server(tmp_path).running():
+            while len(requests) < 2:
+                await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+    assert requests[:2] == [(2, "join_cluster", "mq2"), (3, "join_cluster", "mq2")]
 
 
 def test_a_member_keeps_its_data_until_another_one_confirms_its_removal(
@@ -142,7 +186,7 @@ def test_a_failed_join_leaves_the_data_in_place(
         return Endpoint(host, host, 25672), config.cluster_id if fault == "itself" else "another cluster"
 
     monkeypatch.setattr(app_control, "_find_cluster", find_cluster)
-    monkeypatch.setattr(app_control, "_find_messages", lambda config: "")
+    monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: "")
     monkeypatch.setattr(Application, "run", AsyncMock(side_effect=TimeoutError))
     monkeypatch.setattr(Discovery, "ask_all", AsyncMock(return_value={}))
 
@@ -157,7 +201,7 @@ def test_a_failed_join_leaves_the_data_in_place(
 
 def test_repeated_resets_delete_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     contents, server, cluster_ids = ["", "", "holds messages", "", "", "", ""], Server(tmp_path), []
-    monkeypatch.setattr(app_control, "_find_messages", lambda config: contents.pop(0))
+    monkeypatch.setattr(app_control, "_find_messages", lambda config, is_final: contents.pop(0))
 
     async def scenario() -> None:
         async with server.running():

@@ -372,10 +372,27 @@ def review_membership(
     clusters = _hosts_by_cluster([me, *others])
     if len(clusters) == 1:
         return None
-    is_outvoted = any(2 * len(hosts) > size for name, hosts in clusters.items() if name != me.cluster_id)
+    strays = set(find_strays(me, answers))
+    is_outvoted = any(
+        2 * len(hosts - strays) > size for name, hosts in clusters.items() if name != me.cluster_id
+    )
     is_standalone = all(node.id in local_ids for node in me.nodes)
     # A foreign machine must not be able to stop one that serves clients.
     return Conflict(_describe_conflict(clusters), not me.is_serving and (is_outvoted or is_standalone))
+
+
+def find_strays(me: Member, answers: Answers) -> list[str]:
+    """Return the hosts that belong to this member's cluster, but run a cluster of their own.
+
+    A machine that lost its volume does that if it lists no other peer, because it cannot know the others.
+    """
+    hosts = {node.host for node in me.nodes} - {me.host}
+    return [
+        answer.host
+        for answer in answers.values()
+        if isinstance(answer, Member) and answer.cluster_id != me.cluster_id and answer.host in hosts
+        if all(node.host == answer.host for node in answer.nodes)
+    ]
 
 
 def _hosts_by_cluster(members: Iterable[Member]) -> dict[str, set[str]]:

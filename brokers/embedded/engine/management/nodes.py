@@ -94,6 +94,9 @@ class NodesApi(ManagementApi):
     async def do_prepare_stop(self, command: api.PrepareStop) -> api.PendingTransfers:
         return {"pending": self._draining.prepare_stop(transfer=command.transfer)}
 
+    async def do_refuse_clients(self, command: api.RefuseClients) -> None:
+        self._draining.refuse_clients(command.seconds)
+
     def _progress(self, node: NodeInfo) -> rows.DrainStatus:
         return self._draining.progress(node.id, self._view.connections_of(node.id))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypedDict
+from typing import ClassVar, TypedDict
 
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
@@ -171,6 +171,14 @@ class PrepareStop(Command[PendingTransfers]):
     """Report ``stop_requested_at`` for a few seconds. With ``transfer``, repeat this until none are ``pending``."""
 
     transfer: bool = False
+
+
+@declare("refuse_clients", "write", "called node", timeout_s=5)
+class RefuseClients(Command[None]):
+    """Disconnect the node's applications, and refuse new ones for ``seconds``."""
+
+    SINCE_FORMAT: ClassVar[int] = 17
+    seconds: float
 
 
 @declare("shutdown", "write", "called node", works_in_minority=True)

@@ -53,6 +53,11 @@ class Draining:
         self._scheduler.wake()
         return self.transfer_leaderships((METADATA_GROUP, *self._queues.replicas))
 
+    def refuse_clients(self, seconds: float) -> None:
+        """Disconnect all applications, and refuse new ones for ``seconds``. Unlike a drain, a restart ends this."""
+        self._broker.refuses_clients_until = self._scheduler.now() + seconds
+        self._broker.disconnect_applications(f"{self._local.me.name} is about to stop")
+
     def check(self) -> None:
         """Start leadership transfers and, when none remain, disconnect the clients. Called twice a second."""
         info = self._metadata.state.nodes.get(self._local.me.id)

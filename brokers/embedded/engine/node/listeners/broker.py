@@ -112,6 +112,8 @@ class NodeBroker:
         self._replies = replies
         self._isolation = isolation
         self._guard = cluster.guard
+        self._now = scheduler.now
+        self.refuses_clients_until = float("-inf")
         self.requests = Requests(scheduler.running_time, isolation.should_refuse_requests)
         self.connections = connections
         """Open connections and their IDs."""
@@ -282,6 +284,8 @@ class NodeBroker:
         """Raise ``AmqpError`` 320 if this node is isolated or drained of its clients, or its site is not active."""
         if vhost not in LOCAL_VHOSTS and (refusal := self._guard.refusal()):
             raise errors.connection_forced(refusal)
+        if vhost not in LOCAL_VHOSTS and self._now() < self.refuses_clients_until:
+            raise errors.connection_forced("this node is about to stop")
         if self._isolation.is_isolated:
             raise errors.connection_forced(self._isolation.reason)
         node = self._metadata.state.nodes.get(self._me)
