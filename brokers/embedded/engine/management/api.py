@@ -37,6 +37,9 @@ TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
 RESTART_DELAY_S = 1.0
 
+UNNOTICED_TIMEOUT_S = 2.0
+UNNOTICED_POLL_INTERVAL_S = 0.003
+
 _log = logging.getLogger(__name__)
 
 
@@ -137,6 +140,8 @@ class NodeApi(ManagementApi):
         info, target = queue.info, command.target
         if not info.replicas:
             raise conflict(f"queue {info.name!r} is transient and has no replicas")
+        if command.if_unnoticed:
+            await self._await_unnoticed_moment(queue)
         status = self._replication.multi.status(info.group)
         voters = [f for f in status.followers if f.node in status.membership.voters]
         if target is None:
@@ -169,6 +174,8 @@ class NodeApi(ManagementApi):
         started_at = self._scheduler.now()
         try:
             self._replication.multi.transfer(info.group, best.node)
+            if command.if_unnoticed:
+                self._queues.suspend(queue.replica)  # It must start nothing that its successor would repeat.
             self._scheduler.wake()
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                 leader, term = await elected
@@ -188,6 +195,8 @@ class NodeApi(ManagementApi):
             self._queues.on_hello.pop(info.group, None)
         unavailable_ms = round((self._scheduler.now() - started_at) * 1000, 1)
         send_notice(self._peers, [leader], Notice(transfer=(info.group, unavailable_ms)))
+        if not command.if_caught_up:  # The balancer must not undo a user's choice.
+            self._nodes.balancer.hold(info.group)
         self._peers.flush()
         return {
             "from": self._local.me.name,
@@ -195,6 +204,23 @@ class NodeApi(ManagementApi):
             "unavailable_ms": unavailable_ms,
             "term": term,
         }
+
+    async def _await_unnoticed_moment(self, queue: LeaderQueue) -> None:
+        """Let the consumers use up the watermark, and return when ``can_transfer_unnoticed`` is true."""
+        info, replica, leader = queue
+        deadline = self._scheduler.now() + UNNOTICED_TIMEOUT_S
+        leader.deliveries.is_watermark_frozen = True
+        try:
+            while replica.leader is leader and self._scheduler.now() < deadline:
+                if leader.can_transfer_unnoticed:
+                    return
+                if leader.deliveries.has_used_watermark:
+                    break  # Something else is in the way, and the consumers must not wait for it.
+                await asyncio.sleep(UNNOTICED_POLL_INTERVAL_S)
+        finally:
+            leader.deliveries.is_watermark_frozen = False
+            self._queues.schedule_leader(replica)
+        raise conflict(f"a transfer of queue {info.name!r} would have caused redeliveries; try again later")
 
     # -- messages from peers --------------------------------------------------------------------------
 
@@ -212,6 +238,8 @@ class NodeApi(ManagementApi):
                 self._machines.on_members(notice.members)
             elif notice.is_removed:
                 self._machines.on_removed()
+            elif notice.preferences or notice.held:
+                self._nodes.balancer.on_notice(notice)
             else:
                 self.view.on_notice(node, notice)
 

@@ -47,12 +47,12 @@ class NodesApi(ManagementApi):
         self._machines = machines
         self._draining = draining
         self._view = view
-        self._balancer = balancer
+        self.balancer = balancer
 
     async def check(self) -> None:
         """Continue draining, balancing and machine replacements. Called twice a second."""
         self._draining.check()
-        await self._balancer.check()
+        await self.balancer.check()
         self._machines.resume_pending()
 
     def _find_node(self, name: str) -> NodeInfo:
@@ -159,14 +159,14 @@ class NodesApi(ManagementApi):
         name = self._directory.node_name
         return rows.Balance(
             automatic=self._state.automatic_balance,
-            leaders={name(node): count for node, count in self._balancer.leaders().items()},
-            moves=self._move_rows(self._balancer.plan()[:MAX_MOVES]),
-            waiting=self._balancer.paused_reason,
+            leaders={name(node): count for node, count in self.balancer.leaders().items()},
+            moves=self._move_rows(self.balancer.plan()[:MAX_MOVES]),
+            waiting=self.balancer.paused_reason,
         )
 
     async def do_rebalance(self, command: api.Rebalance) -> api.Rebalanced:
         max_moves = min(command.max_moves, MAX_MOVES)
-        completed = await self._balancer.move(max_moves, self._scheduler.now() + CALL_TIME_LIMIT_S)
+        completed = await self.balancer.move(max_moves, self._scheduler.now() + CALL_TIME_LIMIT_S)
         return {"moves": self._move_rows(completed)}
 
     def _move_rows(self, moves: list[LeaderTransfer]) -> tuple[rows.LeaderMove, ...]:

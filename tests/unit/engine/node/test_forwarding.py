@@ -121,7 +121,7 @@ def test_each_target_stores_one_copy_in_order_even_after_a_leader_change(
         replica = get_replica(broker, source)
         await until(lambda: sum(map(len, replica.state.copies.by_group.values())) == COUNT)
         assert QueueState.load(replica.state.dump()).copies.to_list() == replica.state.copies.to_list()
-        queues._suspend(replica)
+        queues.suspend(replica)
         await until(lambda: get_blocked(broker, source) == ("full",))
         assert f"wait for queue 'full', which is {obstacle}" in caplog.text
 
@@ -192,7 +192,7 @@ def test_a_target_keeps_the_overflow_until_its_own_dead_letters_are_stored(
         queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
         send(client, source, BODIES)
         await until(lambda: get_blocked(broker, "full"))
-        queues._suspend(get_replica(broker, "full"))
+        queues.suspend(get_replica(broker, "full"))
         queues.lift_damage_fence(group)
         await until(lambda: broker.messages("overflow") >= COUNT - 2 and broker.messages("full") == 2)
         assert set(read_bodies(broker, "overflow")) == set(BODIES[2:])
@@ -279,13 +279,13 @@ def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers
         await broker.call("set_policy", name="source", pattern="^plain$", definition=definition)
         fenced, slow = get_replica(broker, "full").group, get_replica(broker, "healthy")
         queues.fence_for_damage(fenced, "a damaged record", is_replaceable=False)
-        queues._suspend(slow)
+        queues.suspend(slow)
         queues._suspended.remove(slow.group)
         send(client, "plain", BODIES[:1])
         await until(lambda: fenced in queues.proxies and queues.proxies[fenced].publishes.committed_batches)
         queues.lift_damage_fence(fenced)
         await until(lambda: not queues.proxies[fenced].crashed)
-        queues._suspend(slow)
+        queues.suspend(slow)
         await until(lambda: not broker.messages("plain"))
         assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES[:1]
 

@@ -37,7 +37,7 @@ def fence(broker: Broker, name: str = "q") -> None:
 
 def lose_leader(broker: Broker) -> None:
     replica = get_replica(broker, "q")
-    broker.node.queues._suspend(replica)
+    broker.node.queues.suspend(replica)
     broker.node.queues._suspended.remove(replica.group)
 
 

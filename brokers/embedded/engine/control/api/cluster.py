@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar, TypedDict
+from typing import Annotated, ClassVar, TypedDict
 
 from brokers.embedded.engine.control.api.base import (
     COMMIT_TIMEOUT_S,
@@ -17,6 +17,7 @@ from brokers.embedded.engine.control.log_rows import LEVELS, MAX_ENTRIES, NodeLo
 from brokers.embedded.engine.control.overview_rows import NodeDetails, RaftMember
 from brokers.embedded.engine.control.rows import Balance, DrainStatus, LeaderMove, NodeUsage, QueueState, Row
 from brokers.embedded.engine.control.site_rows import SiteRole
+from brokers.embedded.engine.core.formats import Since
 
 
 class Pong(TypedDict):
@@ -194,11 +195,13 @@ class TransferLeadership(QueueCommand[Transferred]):
     """Make ``target``, or a node that the leader chooses, the leader of a queue. It may fail with ``timeout``.
 
     Fail with ``conflict`` if the target is not a voter, is drained, is already the leader or, with
-    ``if_caught_up``, lags.
+    ``if_caught_up``, lags. With ``if_unnoticed``, wait for a moment at which the transfer causes no redelivery
+    or duplicate, and fail with ``conflict`` if none comes.
     """
 
     target: str | None = None
     if_caught_up: bool = False
+    if_unnoticed: Annotated[bool, Since(17)] = False
 
 
 @declare("balance", "read")

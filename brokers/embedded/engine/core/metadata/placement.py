@@ -7,11 +7,18 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import ceil
 from typing import Final, NamedTuple, TypeVar
 
 DEFAULT_REPLICAS = 3
 MAX_LEADER_SURPLUS: Final = 8
 """The max difference in leader counts that concurrent declarations may create between two nodes."""
+MIN_WINDOW_MESSAGES: Final = 100
+"""A queue with fewer publishes and deliveries in a sampling window prefers no node."""
+PREFERENCE_MARGIN: Final = 0.3
+"""A node is as good as the busiest one if their traffic differs by less than this share of the queue's traffic."""
+MAX_BUSY_SHARE: Final = 1.25
+"""The multiple of an even share of the busy queues that may follow their traffic to one node."""
 
 NodeKey = TypeVar("NodeKey", bound=int | str)
 """A node ID or node name."""
@@ -162,6 +169,83 @@ def plan_rebalance(
     while _plan_transfers(movable, leaders, replicas, counts, transfers):
         continue
     return list(transfers.values())
+
+
+def find_preferred_nodes(windows: Iterable[Mapping[int, int]]) -> set[int]:
+    """Return the nodes on which a queue's leader would be close to its clients, or none if it is not steadily busy.
+
+    Each window has the number of messages that the clients on each node have published or received. A node
+    needs to be among the busiest in only one window, so that a burst elsewhere does not move the leader.
+    """
+    preferred: set[int] = set()
+    for messages in windows:
+        total = sum(messages.values())
+        if total < MIN_WINDOW_MESSAGES:
+            return set()
+        threshold = max(messages.values()) - PREFERENCE_MARGIN * total
+        preferred.update(node for node, count in messages.items() if count > threshold)
+    return preferred
+
+
+def plan_placement(
+    leaders: Mapping[int, int],
+    replicas: Mapping[int, Collection[int]],
+    eligible: Collection[int],
+    preferences: Mapping[int, Collection[int]],
+    excluded: Collection[int] = (),
+    held: Collection[int] = (),
+) -> list[LeaderTransfer]:
+    """Plan transfers that move leaders to the nodes in their ``preferences``, and keep all leaders balanced.
+
+    The result is as balanced as that of ``plan_rebalance``, whose arguments this function shares. Groups in
+    ``held`` move only for that balance. Planning again after all transfers returns none.
+    """
+    choices = {
+        group: [node for node in preferences[group] if node in eligible and node in replicas[group]]
+        for group in sorted(preferences.keys() & leaders.keys())
+    }
+    placed = _place_busy_groups(leaders, eligible, choices, {*excluded, *held})
+    targets = {**leaders, **placed}
+    # An idle queue's transfer delays no client. A placed queue moves only if nothing else restores the balance.
+    for fixed in ({*choices, *held}, placed, set()):
+        moves = plan_rebalance(targets, replicas, eligible, {*excluded, *fixed})
+        targets |= {move.group: move.target for move in moves}
+    return [
+        LeaderTransfer(group, leaders[group], target)
+        for group, target in targets.items()
+        if target != leaders[group]
+    ]
+
+
+def _place_busy_groups(
+    leaders: Mapping[int, int],
+    eligible: Collection[int],
+    choices: Mapping[int, Sequence[int]],
+    immovable: Collection[int],
+) -> dict[int, int]:
+    """Return a preferred node for as many groups as fit. Leaders that are on one already have priority."""
+    if not eligible:
+        return {}
+    even_share, remainder = divmod(len(leaders), len(eligible))
+    max_busy = ceil(MAX_BUSY_SHARE * len(choices) / len(eligible))
+    counts = dict.fromkeys(eligible, 0)
+    placed: dict[int, int] = {}
+
+    def place(group: int, nodes: Iterable[int]) -> None:
+        has_remainder = sum(count > even_share for count in counts.values()) < remainder
+        node = min(nodes, key=lambda node: (counts[node], node))
+        if counts[node] < min(max_busy, even_share + has_remainder):
+            counts[node] += 1
+            placed[group] = node
+
+    selective = [group for group, nodes in choices.items() if 0 < len(nodes) < len(eligible)]
+    for group in selective:
+        if leaders[group] in choices[group]:
+            place(group, [leaders[group]])
+    for group in selective:
+        if group not in placed and group not in immovable:
+            place(group, choices[group])
+    return placed
 
 
 def _plan_transfers(

@@ -435,6 +435,14 @@ class QueueLeader:
         is_proposing = self.outbox.last_index > self.state.applied
         return is_proposing or bool(self.settlements.pending or self.limits.pending_removals)
 
+    @property
+    def can_transfer_unnoticed(self) -> bool:
+        """True if a change of the leader now would repeat no work and set no ``redelivered`` flag."""
+        dispatcher = self.dispatcher
+        # A redrive reserves its messages with a negative consumer number.
+        is_forwarding = bool(self.state.dying) or any(number < 0 for _, number in dispatcher.attached)
+        return self.deliveries.has_used_watermark and not (is_forwarding or dispatcher.is_gated)
+
     def is_in_use(self) -> bool:
         """Return whether this call or an earlier one has found a client that publishes or consumes."""
         has_consumers = bool(self.attachments.consumer_count or self._requests.gets or self.readers)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from operator import attrgetter
 
@@ -41,6 +41,8 @@ class Publishes:
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self.is_held: Callable[[], bool] = bool
         """Returns whether confirms must wait, because the standby site may have taken over (see ``site_guard``)."""
+        self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
+        """The messages that clients have published or received, by group and node. See ``Queues.traffic``."""
         self._accepted_serials = dict(state.origins)
         self._origin_nodes: dict[int, int] = {}
         self.batches: deque[bytes] = deque()
@@ -80,6 +82,7 @@ class Publishes:
         # original is applied.
         if serial == accepted + 1:
             self._accept(message.batch + message.rest, origin, serial, count)
+            self.traffic[self._group, node] += count
         elif serial <= self._state.origins.get(origin, 0):
             for truncated_serial, accepted_count in self._state.accepted_counts.get(origin, {}).items():
                 if truncated_serial >= serial:

@@ -1,8 +1,14 @@
-"""Gradually rebalances queue leaders across the nodes, after a node has returned or on request."""
+"""Gradually moves queue leaders to the nodes of their clients, and keeps them balanced. See decision 0142.
+
+Each leader's node samples the traffic, and announces the preferred nodes of its busy queues to all nodes.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections import defaultdict
+from math import inf
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.control import api
@@ -10,22 +16,33 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.metadata.placement import (
     LeaderTransfer,
     SlowDiskDetector,
+    find_preferred_nodes,
     leaders_by_node,
-    plan_rebalance,
+    plan_placement,
 )
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
 from brokers.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents
     from brokers.embedded.engine.node.queues.manager import Queues
 
-MOVES_PER_ROUND = 10
-"""Maximum number of leadership transfers per round. They run sequentially."""
+MOVES_PER_ROUND = 24
+MAX_CONCURRENT_MOVES = 8
 ROUND_INTERVAL_S = 1.0
 RETRY_AFTER_S = 60.0
 """Delay before a failed leadership transfer of a queue is retried."""
+PREFERENCES_FORMAT = 17
+WINDOW_S = 2.0
+"""The length of a traffic sample. A preference needs two consecutive ones."""
+PREFERENCE_TTL_S = 600.0
+"""The time for which an idle queue keeps its preference, so that bursts do not move its leader back and forth."""
+HOLD_S = 600.0
+"""The time after a transfer in which a leader does not follow its traffic, unless a node leaves or returns."""
+MAX_FOLLOWING_MESSAGES = 10_000
+"""A longer queue does not follow its traffic, because a new leader may have to index all of its messages."""
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +56,7 @@ class Balancer:
         self._directory = cluster.directory
         self._replication = cluster.replication
         self._calls = cluster.calls
+        self._peers = cluster.peers
         self._me = cluster.local.me.id
         self._queues = queues
         self._disks = disks
@@ -47,7 +65,13 @@ class Balancer:
         self._retry_at: dict[int, float] = {}
         self._slow_nodes: set[int] = set()
         """Nodes whose disks are much slower than those of the other nodes."""
-        self._next_round_at = 0.0
+        self._next_round_at = self._next_sample_at = 0.0
+        self._previous_window: dict[int, dict[int, int]] = {}
+        self._preferences: dict[int, tuple[list[int], float]] = {}
+        """The preferred nodes of each recently busy queue, and the time at which they expire."""
+        self._held_until: dict[int, float] = {}
+        self._balanced_at: object = None
+        """The inputs of the latest plan, if it was empty. A plan costs time for each queue."""
 
     @property
     def eligible_nodes(self) -> set[int]:
@@ -59,11 +83,55 @@ class Balancer:
             - self._slow_nodes
         )
 
-    def plan(self) -> list[LeaderTransfer]:
+    def plan(self, *, follows_traffic: bool = False) -> list[LeaderTransfer]:
         """Return the transfers that would balance the leaders, except those that recently failed."""
+        preferences = {group: nodes for group, (nodes, _) in self._preferences.items()}
+        held = self._held_until if follows_traffic else preferences
+        return plan_placement(
+            self._leaders(), self._replicas(), self.eligible_nodes, preferences, self._retry_at, held
+        )
+
+    def hold(self, group: int) -> None:
+        """Keep a queue's leader from following its traffic for ``HOLD_S``."""
+        self._announce(Notice(held=group))
+
+    def _announce(self, notice: Notice) -> None:
+        if self._peers.format >= PREFERENCES_FORMAT:
+            send_notice(self._peers, self._peers.connections, notice)
+            self.on_notice(notice)
+
+    def on_notice(self, notice: Notice) -> None:
         now = self._scheduler.now()
+        if notice.held:
+            self._held_until[notice.held] = now + HOLD_S
+        for group, nodes in notice.preferences.items():
+            if group not in self._preferences or self._preferences[group][0] != nodes:
+                self._balanced_at = None
+            self._preferences[group] = nodes, now + PREFERENCE_TTL_S
+
+    def _sample_traffic(self) -> None:
+        window: dict[int, dict[int, int]] = defaultdict(dict)
+        for (group, node), count in self._queues.traffic.items():
+            window[group][node] = count
+        self._queues.traffic.clear()
+        preferences = {
+            group: sorted(nodes)
+            for group, messages in window.items()
+            if (nodes := find_preferred_nodes((messages, self._previous_window.get(group, {}))))
+            if (replica := self._queues.replicas.get(group))
+            and replica.state.messages <= MAX_FOLLOWING_MESSAGES
+        }
+        self._previous_window = window
+        if preferences:
+            self._announce(Notice(preferences=preferences))
+
+    def _expire(self, now: float) -> None:
+        by_group = self._metadata.state.by_group
+        self._preferences = {
+            group: item for group, item in self._preferences.items() if item[1] > now and group in by_group
+        }
+        self._held_until = {group: deadline for group, deadline in self._held_until.items() if deadline > now}
         self._retry_at = {group: deadline for group, deadline in self._retry_at.items() if deadline > now}
-        return plan_rebalance(self._leaders(), self._replicas(), self.eligible_nodes, self._retry_at)
 
     def leaders(self) -> dict[int, int]:
         """Return the number of queues that each reachable node leads."""
@@ -118,6 +186,12 @@ class Balancer:
         """Transfer a few queue leaderships if automatic rebalancing is due. Called about twice a second."""
         now = self._scheduler.now()
         live = self._directory.live_nodes()
+        if self._reachable_since.keys() != set(live):
+            self._held_until.clear()
+        if now >= self._next_sample_at:
+            self._next_sample_at = now + WINDOW_S
+            self._expire(now)
+            self._sample_traffic()
         self._reachable_since = {node: self._reachable_since.get(node, now) for node in live}
         if now < self._next_round_at or not self._replication.multi.is_leader(METADATA_GROUP):
             return
@@ -129,26 +203,54 @@ class Balancer:
                 self._directory.node_name(node),
             )
         self._slow_nodes = slow
-        if not self.paused_reason:
-            completed = await self.move(MOVES_PER_ROUND)
-            if completed:
-                _log.info("moved %d queue leaders to rebalance the cluster", len(completed))
+        versions = self._metadata.generation, self._queues.hello_count
+        inputs = versions, self.eligible_nodes, len(self._retry_at), len(self._held_until)
+        if self.paused_reason or inputs == self._balanced_at:
+            return
+        if not (moves := self.plan(follows_traffic=True)):
+            self._balanced_at = inputs
+            return
+        # The other transfers make up for these, so they would be in vain if these failed.
+        following = [move for move in moves if move.target in self._preferences.get(move.group, ([], 0))[0]]
+        if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], is_automatic=True):
+            _log.info("moved %d queue leaders to their clients, or to rebalance the cluster", len(completed))
 
-    async def move(self, max_moves: int, deadline: float | None = None) -> list[LeaderTransfer]:
+    async def move(self, max_moves: int, deadline: float) -> list[LeaderTransfer]:
         """Execute up to ``max_moves`` planned transfers before ``deadline`` (loop time). Return those done."""
-        completed = []
-        state = self._metadata.state
-        for move in self.plan()[:max_moves]:
-            info = state.by_group.get(move.group)
-            if info is None or (deadline is not None and self._scheduler.now() > deadline):
-                continue
-            target = self._directory.node_name(move.target)
-            command = api.TransferLeadership(target, if_caught_up=True, vhost=info.vhost, name=info.name)
-            try:
-                await self._calls.call_node(self._me, command)
-            except ControlError as error:
-                _log.info("could not transfer the leadership of queue %r: %s", info.name, error.text)
-                self._retry_at[move.group] = self._scheduler.now() + RETRY_AFTER_S
-            else:
-                completed.append(move)
+        return await self._execute(self.plan()[:max_moves], deadline)
+
+    async def _execute(
+        self, moves: list[LeaderTransfer], deadline: float = inf, *, is_automatic: bool = False
+    ) -> list[LeaderTransfer]:
+        pending, completed = iter(moves), []
+
+        async def work() -> None:
+            for move in pending:
+                if self._scheduler.now() > deadline:
+                    return
+                if await self._transfer(move, is_automatic):
+                    completed.append(move)
+
+        await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_MOVES)))
         return completed
+
+    async def _transfer(self, move: LeaderTransfer, is_automatic: bool) -> bool:
+        if (info := self._metadata.state.by_group.get(move.group)) is None:
+            return False
+        is_busy = move.group in self._preferences
+        command = api.TransferLeadership(
+            self._directory.node_name(move.target),
+            if_caught_up=True,
+            if_unnoticed=is_busy and is_automatic,
+            vhost=info.vhost,
+            name=info.name,
+        )
+        try:
+            await self._calls.call_node(self._me, command)
+        except ControlError as error:
+            _log.info("could not transfer the leadership of queue %r: %s", info.name, error.text)
+            self._retry_at[move.group] = self._scheduler.now() + RETRY_AFTER_S
+            return False
+        if is_busy:
+            self.hold(move.group)
+        return True

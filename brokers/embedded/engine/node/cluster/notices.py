@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Sequence
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
@@ -12,7 +12,7 @@ from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.config import NodeConfig
 from brokers.embedded.engine.control.protocol import to_builtins
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.formats import check_format
+from brokers.embedded.engine.core.formats import Since, check_format
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.node.cluster.peers import JSON, Peers
 
@@ -56,6 +56,10 @@ class Notice(msgspec.Struct, omit_defaults=True):
     shares: SharesReport | None = None
     transfer: tuple[int, float] | None = None
     """The Raft group whose leadership the receiver has taken over, and its downtime in milliseconds."""
+    preferences: Annotated[dict[int, list[int]], Since(17)] = {}
+    """The preferred nodes of the busy queues that the sender leads, by Raft group ID. See ``Balancer``."""
+    held: Annotated[int, Since(17)] = 0
+    """The Raft group whose leader must not follow its traffic for a while."""
 
 
 def send_notice(peers: Peers, nodes: Iterable[int], notice: Notice) -> None:

@@ -118,6 +118,10 @@ class Queues:
         """Why the publishes to a queue must wait, by Raft group ID. See ``restrict``."""
         self.unmeasured: dict[int, None] = {}
         """The replicas whose size may have changed. ``Shares`` clears it."""
+        self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
+        """The messages that the local leaders have exchanged with each node. ``Balancer`` clears it."""
+        self.hello_count = 0
+        """Increases whenever a queue may have a new leader."""
         self.on_growth: Callable[[], object] = bool
         """Called whenever this node's leaders have proposed ``GROWTH_CHECK_BYTES``."""
         self.extensions: list[QueueExtension] = []
@@ -357,6 +361,7 @@ class Queues:
             if announced.leader:
                 self._peers.drop(announced.leader, QUEUE, group)
             announced.leader, announced.term = node, message.term
+            self.hello_count += 1
             self.fences.on_leader_hello(node, group)
             self.changed_groups.add(group)
             self._replication.multi.deprioritize(group)
@@ -525,7 +530,7 @@ class Queues:
         consumers = []
         for group in groups:
             if (replica := self.replicas.get(group)) is not None and replica.leader is not None:
-                self._suspend(replica)
+                self.suspend(replica)
             if (proxy := self.proxies.pop(group, None)) is not None:
                 consumers += proxy.on_queue_closed()
         return consumers
@@ -590,6 +595,7 @@ class Queues:
         peers = () if replica.group in self._deferred_hellos else self._peers.connections
         leader = replica.become_leader(leader_type, replica.term, [self._me, *peers], settings)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
+        leader.publishes.traffic = self.traffic
         leader.publishes.is_held = partial(self.is_held, replica.group)
         leader.attachments.unreported_nodes = self._unreachable_nodes()
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
@@ -872,7 +878,7 @@ class Queues:
         for payload, answers in leader.take_proposals(now):
             index = replica.propose(payload)
             if index is None:
-                self._suspend(replica)
+                self.suspend(replica)
                 return
             leader.proposed(index, answers)
             self._proposed_bytes += len(payload)
@@ -901,7 +907,7 @@ class Queues:
         replica = self.replicas.get(group)
         applying = replica is not None and replica.is_applying
         if replica is not None and isinstance(error, UnreadableRecord):
-            self._suspend(replica)  # ``repairs`` repairs the record or fences the replica.
+            self.suspend(replica)  # ``repairs`` repairs the record or fences the replica.
             return
         if applying and isinstance(error, EntryLost):
             _log.warning("the replica of %s needs a snapshot: %s", self._directory.queue_name(group), error)
@@ -915,7 +921,7 @@ class Queues:
         else:
             consequence = "is restarting its leader"
             if replica is not None:
-                self._suspend(replica)
+                self.suspend(replica)
         _log.error(
             "%s %s, because its code raised an unexpected exception: %r",
             self._directory.queue_name(group),
@@ -929,18 +935,18 @@ class Queues:
         self.fences.fence(group, f"{type(error).__name__}: {error}", is_replaceable=is_replaceable)
         replica = self.replicas.get(group)
         if replica is not None:
-            self._suspend(replica)
+            self.suspend(replica)
 
     def fence_for_damage(self, group: int, description: str, *, is_replaceable: bool) -> None:
         """Fence this node's replica until ``lift_damage_fence``, unless it is fenced for another reason."""
         if self.fences.can_apply(group) and self.fences.local.get(group) != description:
             self.fences.fence(group, description, is_damage=True, is_replaceable=is_replaceable)
-            self._suspend(self.replicas[group])
+            self.suspend(self.replicas[group])
 
     def lift_damage_fence(self, group: int) -> None:
         if group in self.fences.damaged:
             self.fences.unfence(group)
-            self._suspend(self.replicas[group])  # The leader starts again if this node leads the group.
+            self.suspend(self.replicas[group])  # The leader starts again if this node leads the group.
 
     def resume_after_repair(self, group: int) -> None:
         """Continue the deliveries and the indexing that a damaged record has interrupted."""
@@ -958,9 +964,11 @@ class Queues:
         )
         self.observer.on_proxy_lost(group)
 
-    def _suspend(self, replica: QueueReplica) -> None:
-        # Leadership is being transferred or is lost. The proxies resend their state to the next leader, which
-        # may be on this node again (see ``resume_suspended``).
+    def suspend(self, replica: QueueReplica) -> None:
+        """Stop a leader whose leadership is being transferred or is lost.
+
+        The proxies resend their state to the next leader, which may be on this node again (``resume_suspended``).
+        """
         self._suspended.add(replica.group)
         self._mark_changed(replica.group)
         replica.retire()

@@ -1,0 +1,110 @@
+"""Checks that queue leaders follow their clients, and that the clients do not notice. See decision 0142."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import tempfile
+from collections import Counter
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from tests.sim.system.__main__ import find_disk_folder, simulate_machine
+from tests.sim.system.machine import unscaled_limits
+
+if TYPE_CHECKING:
+    from tests.sim.system.world import World
+
+BUSY_QUEUES: Final = ("empty", "backlog", "manual")
+IDLE_QUEUES: Final = ("idle-1", "idle-2", "idle-3")
+BATCH_SIZE: Final = 8
+BATCH_INTERVAL_S: Final = 0.1
+BACKLOG_MESSAGES: Final = 300
+
+
+def find_leaders(world: World) -> dict[str, str]:
+    return {
+        node.metadata.state.by_group[replica.group].name: name
+        for name, node in world.nodes.items()
+        for replica, _ in node.queues.local_leaders()
+    }
+
+
+async def run_traffic(world: World, queue: str, node: str, received: list[tuple[int, bool]]) -> None:
+    """Publish and consume on ``node`` at a steady rate. The queue ``backlog`` never becomes empty."""
+    from tests.sim.system.clients import Client
+
+    client, numbers, unacked = await Client.connect(world.config.node(node).amqp), count(), list[int]()
+
+    def on_message(tag: int, redelivered: bool, body: bytes) -> None:
+        received.append((int(body), redelivered))
+        unacked.append(tag)
+
+    client.on_message = on_message
+    await client.consume(queue, BATCH_SIZE if queue == "backlog" else 100)
+    for _ in range(BACKLOG_MESSAGES if queue == "backlog" else 0):
+        client.publish(queue, b"%d" % next(numbers))
+    while True:
+        for _ in range(BATCH_SIZE):
+            client.publish(queue, b"%d" % next(numbers))
+        if unacked:
+            client.ack(unacked[-1], multiple=True)
+            unacked.clear()
+        await asyncio.sleep(BATCH_INTERVAL_S)
+
+
+async def run(world: World) -> None:
+    from tests.sim.system.clients import Client
+
+    logging.getLogger("brokers").addHandler(world.errors)
+    for name in world.names:
+        world.start(name)
+    await world.until(world.is_ready, "all nodes are ready")
+    client = await Client.connect(world.config.node("node1").amqp)
+    for queue in (*BUSY_QUEUES, *IDLE_QUEUES):
+        await client.declare(queue, {"x-queue-leader-locator": "balanced"})
+    await asyncio.sleep(30)
+
+    def following(name: str) -> str:
+        return world.names[(world.names.index(name) + 1) % len(world.names)]
+
+    expected = {queue: following(find_leaders(world)[queue]) for queue in BUSY_QUEUES}
+    received: dict[str, list[tuple[int, bool]]] = {queue: [] for queue in BUSY_QUEUES}
+    tasks = [asyncio.create_task(run_traffic(world, q, expected[q], received[q])) for q in BUSY_QUEUES]
+
+    def is_placed() -> bool:
+        leaders = find_leaders(world)
+        return expected.items() <= leaders.items() and list(Counter(leaders.values()).values()) == [2, 2, 2]
+
+    await world.until(is_placed, "each leader is on the node of its clients")
+    assert world.loop.now < 50, f"the leaders were placed only after {world.loop.now:.0f} s"
+    await asyncio.sleep(1)
+    for queue, messages in received.items():
+        assert len(messages) > 10 * BATCH_SIZE, f"{queue} has delivered only {len(messages)} messages"
+        assert messages == [(number, False) for number in range(len(messages))], f"{queue}: {messages}"
+
+    expected["manual"] = following(expected["manual"])
+    await world.call("transfer_leadership", {"vhost": "/", "name": "manual", "target": expected["manual"]})
+    await world.until(is_placed, "an idle queue has made room")
+    elections = sum(node.replication.elections for node in world.nodes.values())
+    await asyncio.sleep(10)
+    assert sum(node.replication.elections for node in world.nodes.values()) == elections
+    assert all(task.cancel() for task in tasks)
+    assert not world.errors.messages, world.errors.messages
+
+
+def main(seed: int) -> None:
+    loop, network, rng = simulate_machine(seed, False, "")
+    for module, name, value in unscaled_limits:
+        setattr(module, name, value)
+
+    from tests.sim.system.world import World
+
+    with tempfile.TemporaryDirectory(dir=find_disk_folder()) as home:
+        loop.run(run(World(loop, network, rng, Path(home), 0)))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

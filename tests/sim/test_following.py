@@ -1,0 +1,13 @@
+"""Queue leaders follow their clients."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.commands import run_module
+
+pytestmark = pytest.mark.integration
+
+
+def test_leaders_follow_their_clients_without_redeliveries_and_respect_a_manual_transfer() -> None:
+    run_module("tests.sim.system.following", "1")
