@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
-from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.config import FOUNDING_FORMAT_FILE, ClusterConfig
 from brokers.embedded.engine.node.resource_limits import ResourceLimits, available_memory
-from brokers.embedded.engine.rabbitmq_conf.image_defaults import mark_new_data
+from brokers.embedded.supervisor import formation
 from brokers.embedded.supervisor.config_check import check_configuration
 from mqconsole.container import users
 from mqconsole.container.entrypoint import StartRefused, choose_console_mode, resolve_command
@@ -49,12 +49,15 @@ def test_guest_is_remote_only_by_default(
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_an_upgrade_does_not_open_guest_in_a_cluster(tmp_path: Path, is_upgraded: bool) -> None:
-    if not is_upgraded:
-        mark_new_data(tmp_path)
-    ClusterConfig.ensure(tmp_path, 1)
-    mark_new_data(tmp_path)
-    derived = derive(tmp_path, RABBITMQ_SERVER_START_ARGS="-rabbit cluster_nodes [rabbit@a,rabbit@b]")
-    assert derived.get("MQ_LOOPBACK_USERS") == (None if is_upgraded else "none")
+    nodes = "-rabbit cluster_nodes [rabbit@a,rabbit@b]"
+    with patch.dict(os.environ, {"MQ_CONTAINER": "yes", "RABBITMQ_SERVER_START_ARGS": nodes}, clear=True):
+        rabbitmq_conf.apply(tmp_path, os.environ)
+        # The empty machine joins, and inherits the files of the cluster.
+        folder = ClusterConfig.ensure(tmp_path, 1).folder
+        if is_upgraded:
+            (folder / FOUNDING_FORMAT_FILE).unlink()
+        formation._review_remote_guest(tmp_path)
+        assert os.environ.get("MQ_LOOPBACK_USERS") == (None if is_upgraded else "none")
 
 
 def test_a_mounted_configuration_directory_restricts_guest_in_a_cluster(tmp_path: Path) -> None:

@@ -42,7 +42,9 @@ _MANAGEMENT_OFFSET = 10_000
 _PEER_OFFSET = 20_000
 IMPORTED_DEFINITIONS = "imported-definitions"
 """The file that records the last import of ``MQ_DEFINITIONS``."""
-_INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS)
+FOUNDING_FORMAT_FILE = "founding-format"
+"""The file with the format in which the cluster was founded. A cluster that release 0.9 has founded has none."""
+_INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS, FOUNDING_FORMAT_FILE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,6 +412,7 @@ class ClusterConfig:
     def create(self) -> None:
         """Generate the secret of a new cluster, and then write cluster.json."""
         _write_secret(self.secret_path)
+        write_atomically(self.folder / FOUNDING_FORMAT_FILE, b"%d\n" % self.format)
         self.save()
 
     def save(self) -> None:

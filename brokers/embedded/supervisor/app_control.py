@@ -153,17 +153,22 @@ class AppControl:
         while True:
             await asyncio.sleep(interval_s)
             try:
-                for host in await self._find_strays():
-                    self._supervisor.report(f"{host} lost its data and runs alone; asking it to join again")
-                    client = app_requests.remote_client(host, self._secret.key())
-                    request = AppRequest("join_cluster", self._host, RECALL_TIMEOUT_S)
-                    await in_daemon_thread(partial(app_requests.send, client, request))
-                interval_s = MIN_RECALL_INTERVAL_S
-            except (ControlError, ConfigError) as error:
-                interval_s = min(2 * interval_s, MAX_RECALL_INTERVAL_S)
-                self._supervisor.report(
-                    f"warning: cannot bring a member back (will retry in {interval_s:g} s): {error}"
-                )
+                results = [await self._recall(host) for host in await self._find_strays()]
+            except (ControlError, ConfigError, OSError) as error:
+                self._supervisor.report(f"warning: cannot check the other members (will retry): {error}")
+                results = [False]
+            interval_s = MIN_RECALL_INTERVAL_S if all(results) else min(2 * interval_s, MAX_RECALL_INTERVAL_S)
+
+    async def _recall(self, host: str) -> bool:
+        self._supervisor.report(f"{host} lost its data and runs alone; asking it to join again")
+        client = app_requests.remote_client(host, self._secret.key())
+        request = AppRequest("join_cluster", self._host, RECALL_TIMEOUT_S)
+        try:
+            await in_daemon_thread(partial(app_requests.send, client, request))
+        except ControlError as error:
+            self._supervisor.report(f"warning: {host} has not joined (will retry): {error.text}")
+            return False
+        return True
 
     async def _find_strays(self) -> list[str]:
         config = None if self._is_stopped else self._load_config()
@@ -257,9 +262,12 @@ class AppControl:
             self._layout = replace(self._layout, nodes=None)
         self._start()
 
-    async def _stop(self, deadline: float) -> None:
+    async def _stop(self, deadline: float, *, if_empty: bool = False) -> None:
         if not self._is_stopped:
-            self._contents = await self._describe_contents(deadline, is_final=True)
+            contents = await self._describe_contents(deadline, is_final=True)
+            if if_empty:
+                _require_empty(contents)  # A stop would lose the messages of transient queues.
+            self._contents = contents
             self._supervisor.report("stopping the broker until 'rabbitmqctl start_app'")
             self._is_stopped = True
             self._app.cancel()
@@ -356,7 +364,7 @@ class AppControl:
         if was_running:  # A refusal need not interrupt the node's clients.
             _require_empty(await self._describe_contents(deadline, is_final=False))
         try:
-            await self._stop(deadline)
+            await self._stop(deadline, if_empty=True)
             config = self._load_config()
             if config is not None and await self._is_member(config):
                 raise conflict(
@@ -366,13 +374,15 @@ class AppControl:
             _require_empty(self._contents)
             await self._apply(seed, config, deadline)
         finally:
-            if (
-                was_running
-                and self._is_stopped
-                and self._app.done()
-                and not self._supervisor.stop_requested.is_set()
-            ):
-                self._restart()
+            if was_running and self._is_stopped:
+                if self._app.done():
+                    self._resume()
+                else:  # The caller disconnected during the stop.
+                    self._app.add_done_callback(lambda _: self._resume())
+
+    def _resume(self) -> None:
+        if not self._supervisor.stop_requested.is_set():
+            self._restart()
 
     async def _await_seed(self, host: str, deadline: float) -> tuple[Endpoint, str]:
         """Wait until the node at ``host`` answers. Return its cluster port and its cluster's ID."""
@@ -441,8 +451,25 @@ def _find_cluster(host: str, key: bytes) -> tuple[Endpoint, str]:
 def _find_messages(config: ClusterConfig, is_final: bool) -> str:
     """Describe the first queue or delayed exchange that holds messages, if any. Raises ``ControlError``."""
     control = ControlClient.from_config(config)
-    for local in config.local_nodes if is_final else ():
-        control.send(api.RefuseClients(seconds=REFUSE_CLIENTS_S), node=local.name)
+    if not is_final:
+        return _scan_queues(control)
+
+    def refuse_clients(seconds: float) -> None:
+        for node in config.local_nodes:
+            control.send(api.RefuseClients(seconds=seconds), node=node.name)
+
+    contents = "unknown"
+    refuse_clients(REFUSE_CLIENTS_S)
+    try:
+        # A dead letter or a delayed message can move to a queue that the first scan has passed.
+        contents = _scan_queues(control) or _scan_queues(control)
+    finally:
+        if contents:
+            refuse_clients(0)
+    return contents
+
+
+def _scan_queues(control: ControlClient) -> str:
     snapshot = control.send(api.GetSnapshot())
     if any(node["state"] not in ("running", "draining") for node in snapshot["nodes"]):
         raise protocol.unavailable("the node is still starting")

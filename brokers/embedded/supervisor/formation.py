@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
+from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.config import (
     DEFAULT_AMQP_PORT,
     LOOPBACK,
@@ -34,7 +36,6 @@ from brokers.embedded.engine.core.formation import (
 from brokers.embedded.engine.hosts import is_ip_address, is_own_host, is_same_host
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
-from brokers.embedded.engine.rabbitmq_conf.image_defaults import mark_new_data
 from brokers.embedded.supervisor.app_control import AppControl, ignore_unused_cookie
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files, save_status
 from brokers.embedded.supervisor.discovery import Discovery, member_from_config
@@ -84,12 +85,12 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
     supervisor = Supervisor(log_dir(layout.home), report)
     supervisor.handle_signals()
     if env.MQ_CONTAINER:
-        mark_new_data(layout.home)
         ignore_unused_cookie(layout.home, supervisor.report)
     if is_secret_weak():
         supervisor.report(f"warning: {WEAK_COOKIE_WARNING}")
 
     async def run_app(layout: Layout) -> None:
+        _review_remote_guest(layout.home)
         if peers is None or not forms_from_peers(layout.home):
             await asyncio.to_thread(check_host_change, layout.home, layout.host)
             await serve(
@@ -104,6 +105,16 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
         supervisor.report("stopped before the cluster was formed")
     finally:
         supervisor.close()
+
+
+def _review_remote_guest(home: Path) -> None:
+    """Withdraw the image's default for ``guest`` if it does not apply to the cluster that was joined."""
+    if env.MQ_CONTAINER and "MQ_LOOPBACK_USERS" in os.environ:
+        current = dict(os.environ)
+        rabbitmq_conf.undo(current)
+        rabbitmq_conf.apply(home, current)
+        if "MQ_LOOPBACK_USERS" not in current:
+            del os.environ["MQ_LOOPBACK_USERS"]
 
 
 class _Machine:
@@ -180,6 +191,7 @@ class _Machine:
             node = NodeConfig.from_amqp_port(layout.amqp_port or DEFAULT_AMQP_PORT, 1, "the node", self._host)
             await Application(self._home, node, self._create_discovery(node), self._supervisor.report).run()
         remove_applicant_files(self._home / "cluster")
+        _review_remote_guest(self._home)
         return ClusterConfig.ensure(self._home, layout.nodes, layout.amqp_port, self._host)
 
     async def _check_volume(self, config: ClusterConfig) -> None:

@@ -118,7 +118,7 @@ def test_a_message_that_arrives_before_the_clients_are_disconnected_prevents_the
                 await server.send("join_cluster", "mq1")
 
     asyncio.run(scenario())
-    assert (ClusterConfig.load(tmp_path), len(server.starts)) == (config, 2)
+    assert (ClusterConfig.load(tmp_path), len(server.starts)) == (config, 1)
 
 
 def test_a_member_asks_a_machine_that_started_alone_to_join_until_it_agrees(

@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, ClusterConfig
-from brokers.embedded.engine.files import write_atomically
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, FOUNDING_FORMAT_FILE, ClusterConfig
 from brokers.embedded.engine.hosts import wildcard_addresses
 from brokers.embedded.engine.rabbitmq_conf.rules import join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
@@ -20,14 +19,6 @@ from brokers.environment import Environment
 ORIGIN: Final = "image default"
 _DATA_DIR_VARIABLES: Final = frozenset({"RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"})
 """Variables from which the image derives its data directory. They get no warning about being ignored."""
-_NEW_DATA_FILE: Final = "created-after-0.9"
-"""Marks a home for which ``guest`` may be remote wherever RabbitMQ allows that. An upgrade must not open it."""
-
-
-def mark_new_data(home: Path) -> None:
-    """Record that the current defaults apply to ``home``, unless it already has a cluster."""
-    if not ClusterConfig.path(home).exists():
-        write_atomically(home / _NEW_DATA_FILE, b"")
 
 
 def add_default_entries(entries: Mapping[str, Entry], env: Environment) -> dict[str, Entry]:
@@ -59,7 +50,9 @@ def default_variables(env: Environment, derived: Mapping[str, str], home: Path) 
         os.path.ismount(Path(env.MQ_CONFIG_DIR, name)) for name in ("", "conf.d") if env.MQ_CONFIG_DIR
     )
     is_single_guest_node = is_default_guest and "MQ_PEERS" not in configured  # Release 0.9 always allowed it.
-    is_new_data = (home / _NEW_DATA_FILE).exists() or not ClusterConfig.path(home).exists()
+    # An upgrade must not open the guest of a cluster that release 0.9 has founded.
+    cluster_file = ClusterConfig.path(home)
+    is_new_data = cluster_file.with_name(FOUNDING_FORMAT_FILE).exists() or not cluster_file.exists()
     if is_single_guest_node or (is_new_data and may_have_guest and not is_hidden and not env.MQ_PEERS):
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}

@@ -88,8 +88,6 @@ class Deliveries:
         self._proposed_watermark = state.watermark
         self._watermark_step = WATERMARK_STEP_RANGE[0]
         self._watermark_raised_at = now
-        self.is_watermark_frozen = False
-        """True while a leadership transfer waits for ``has_used_watermark``."""
 
     def on_get(self, node: int, message: m.Get) -> None:
         self._limits.mark_used()
@@ -259,7 +257,6 @@ class Deliveries:
 
     def _record_delivery(self, consumer: ConsumerState, first: int, end: int, redelivered: bool) -> None:
         self.delivered += end - first
-        self._publishes.traffic[self._group, consumer.key[0]] += end - first
         if redelivered:
             self.redelivered += end - first
         event = MessageEvent.REDELIVERED if redelivered else MessageEvent.DELIVERED
@@ -277,7 +274,7 @@ class Deliveries:
         # The cursor is expensive to find, and never beyond the end of the queue.
         if self._proposed_watermark - self._state.next_position >= margin:
             return False
-        if self.is_watermark_frozen or (self._dispatcher.is_gated and self._gate.paused):
+        if self._dispatcher.is_gated and self._gate.paused:
             return False
         if not (self._requests.gets or self._dispatcher.has_demand()) or self._limits.holds_first_deliveries:
             return False
@@ -288,14 +285,6 @@ class Deliveries:
             return False
         self._proposed_watermark = cursor + self._next_step(now)
         return True
-
-    @property
-    def has_used_watermark(self) -> bool:
-        """True if a new leader would mark no message as redelivered that this one has not delivered."""
-        state, dispatcher = self._state, self._dispatcher
-        if state.watermark <= state.next_position and self._proposed_watermark == state.watermark:
-            return not dispatcher.ready or dispatcher.is_blocked_by_watermark()
-        return not (dispatcher.ready or self._publishes.uncommitted_count)
 
     def watermark_entry(self) -> bytes:
         """Return the log entry that commits the current bound on deliverable messages (watermark)."""

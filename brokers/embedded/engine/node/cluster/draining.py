@@ -56,7 +56,8 @@ class Draining:
     def refuse_clients(self, seconds: float) -> None:
         """Disconnect all applications, and refuse new ones for ``seconds``. Unlike a drain, a restart ends this."""
         self._broker.refuses_clients_until = self._scheduler.now() + seconds
-        self._broker.disconnect_applications(f"{self._local.me.name} is about to stop")
+        if seconds:
+            self._broker.disconnect_applications(f"{self._local.me.name} is about to stop")
 
     def check(self) -> None:
         """Start leadership transfers and, when none remain, disconnect the clients. Called twice a second."""
