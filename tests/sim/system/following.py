@@ -17,7 +17,7 @@ from tests.sim.system.machine import unscaled_limits
 if TYPE_CHECKING:
     from tests.sim.system.world import World
 
-BUSY_QUEUES: Final = ("empty", "backlog", "manual")
+BUSY_QUEUES: Final = ("ttl-0", "manual", "backlog")
 IDLE_QUEUES: Final = ("idle-1", "idle-2", "idle-3")
 BATCH_SIZE: Final = 8
 BATCH_INTERVAL_S: Final = 0.1
@@ -40,7 +40,10 @@ async def run_traffic(world: World, queue: str, node: str, received: list[tuple[
 
     def on_message(tag: int, redelivered: bool, body: bytes) -> None:
         received.append((int(body), redelivered))
-        unacked.append(tag)
+        if queue == "backlog":
+            unacked.append(tag)
+        else:
+            client.ack(tag)
 
     client.on_message = on_message
     await client.consume(queue, BATCH_SIZE if queue == "backlog" else 100)
@@ -64,7 +67,8 @@ async def run(world: World) -> None:
     await world.until(world.is_ready, "all nodes are ready")
     client = await Client.connect(world.config.node("node1").amqp)
     for queue in (*BUSY_QUEUES, *IDLE_QUEUES):
-        await client.declare(queue, {"x-queue-leader-locator": "balanced"})
+        ttl = {"x-message-ttl": 0} if queue == "ttl-0" else {}
+        await client.declare(queue, {"x-queue-leader-locator": "balanced", **ttl})
     await asyncio.sleep(30)
 
     def following(name: str) -> str:
@@ -73,6 +77,8 @@ async def run(world: World) -> None:
     expected = {queue: following(find_leaders(world)[queue]) for queue in BUSY_QUEUES}
     received: dict[str, list[tuple[int, bool]]] = {queue: [] for queue in BUSY_QUEUES}
     tasks = [asyncio.create_task(run_traffic(world, q, expected[q], received[q])) for q in BUSY_QUEUES]
+
+    expected["backlog"] = find_leaders(world)["backlog"]  # Its move would cause redeliveries.
 
     def is_placed() -> bool:
         leaders = find_leaders(world)

@@ -37,8 +37,8 @@ TRANSFER_TIMEOUT_S = 5.0
 """Timeout of a leadership transfer. Callers wait longer, so that they receive the error."""
 RESTART_DELAY_S = 1.0
 
-UNNOTICED_TIMEOUT_S = 2.0
-UNNOTICED_POLL_INTERVAL_S = 0.003
+EMPTYING_TIMEOUT_S = 0.3
+EMPTYING_POLL_INTERVAL_S = 0.003
 
 _log = logging.getLogger(__name__)
 
@@ -71,6 +71,7 @@ class NodeApi(ManagementApi):
         self._surplus = surplus
         self._shutdown = shutdown
         self._traffic = traffic
+        self._transferring: set[int] = set()
 
     async def call(self, method: str, params: Params) -> object:
         """Execute the call of a control client, after checking the user on whose behalf it was made."""
@@ -137,11 +138,24 @@ class NodeApi(ManagementApi):
     async def do_transfer_leadership(
         self, command: api.TransferLeadership, queue: LeaderQueue
     ) -> api.Transferred:
+        info = queue.info
+        if info.group in self._transferring:
+            raise conflict(f"the leadership of queue {info.name!r} is already being transferred")
+        self._transferring.add(info.group)
+        try:
+            return await self._transfer(command, queue)
+        finally:
+            self._transferring.remove(info.group)
+            if queue.replica.leader is queue.leader:
+                queue.leader.publishes.release()
+                self._queues.schedule_leader(queue.replica)
+
+    async def _transfer(self, command: api.TransferLeadership, queue: LeaderQueue) -> api.Transferred:
         info, target = queue.info, command.target
         if not info.replicas:
             raise conflict(f"queue {info.name!r} is transient and has no replicas")
-        if command.if_unnoticed:
-            await self._await_unnoticed_moment(queue)
+        if command.if_empty:
+            await self._empty_for_transfer(queue)
         status = self._replication.multi.status(info.group)
         voters = [f for f in status.followers if f.node in status.membership.voters]
         if target is None:
@@ -174,8 +188,8 @@ class NodeApi(ManagementApi):
         started_at = self._scheduler.now()
         try:
             self._replication.multi.transfer(info.group, best.node)
-            if command.if_unnoticed:
-                self._queues.suspend(queue.replica)  # It must start nothing that its successor would repeat.
+            if command.if_empty:
+                self._queues.suspend(queue.replica)  # It must accept nothing more.
             self._scheduler.wake()
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                 leader, term = await elected
@@ -205,22 +219,35 @@ class NodeApi(ManagementApi):
             "term": term,
         }
 
-    async def _await_unnoticed_moment(self, queue: LeaderQueue) -> None:
-        """Let the consumers use up the watermark, and return when ``can_transfer_unnoticed`` is true."""
+    async def _empty_for_transfer(self, queue: LeaderQueue) -> None:
+        """Withhold publishes until the consumers have emptied the queue. Raise ``conflict`` if they do not."""
         info, replica, leader = queue
-        deadline = self._scheduler.now() + UNNOTICED_TIMEOUT_S
-        leader.deliveries.is_watermark_frozen = True
-        try:
+        publishes, end = leader.publishes, replica.state.next_position
+
+        async def wait_until(condition: Callable[[], bool]) -> None:
+            deadline = self._scheduler.now() + EMPTYING_TIMEOUT_S
             while replica.leader is leader and self._scheduler.now() < deadline:
-                if leader.can_transfer_unnoticed:
+                if condition():
                     return
-                if leader.deliveries.has_used_watermark:
-                    break  # Something else is in the way, and the consumers must not wait for it.
-                await asyncio.sleep(UNNOTICED_POLL_INTERVAL_S)
+                self._queues.schedule_leader(replica)
+                await asyncio.sleep(EMPTYING_POLL_INTERVAL_S)
+            raise conflict(
+                f"queue {info.name!r} did not become empty, so a transfer could affect its clients"
+            )
+
+        # Publishers are paused only if the consumers have just shown that the pause will be short.
+        await wait_until(lambda: replica.state.settled.floor >= end)
+        publishes.withheld, leader.recorder.is_urgent = [], True
+        try:
+            await wait_until(
+                lambda: (
+                    publishes.withheld is not None
+                    and leader.is_empty
+                    and not leader.recorder.has_unproposed_events
+                )
+            )
         finally:
-            leader.deliveries.is_watermark_frozen = False
-            self._queues.schedule_leader(replica)
-        raise conflict(f"a transfer of queue {info.name!r} would have caused redeliveries; try again later")
+            leader.recorder.is_urgent = False
 
     # -- messages from peers --------------------------------------------------------------------------
 

@@ -117,6 +117,8 @@ class ManagementApi(Component, Api):
                     if leader in self._peers.connections or not api.is_retryable(command.method):
                         raise
                     deadline = deadline or self._scheduler.now() + NEW_LEADER_TIMEOUT_S
+            elif leader == self._local.me.id:  # This node is transferring the leadership, or has lost it.
+                deadline = deadline or self._scheduler.now() + NEW_LEADER_TIMEOUT_S
             if self._scheduler.now() >= deadline:
                 raise no_quorum(coded_text(TextCode.NO_LEADER, name=repr(info.name)))
             await asyncio.sleep(POLL_INTERVAL_S)

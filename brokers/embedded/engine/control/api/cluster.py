@@ -195,13 +195,13 @@ class TransferLeadership(QueueCommand[Transferred]):
     """Make ``target``, or a node that the leader chooses, the leader of a queue. It may fail with ``timeout``.
 
     Fail with ``conflict`` if the target is not a voter, is drained, is already the leader or, with
-    ``if_caught_up``, lags. With ``if_unnoticed``, wait for a moment at which the transfer causes no redelivery
-    or duplicate, and fail with ``conflict`` if none comes.
+    ``if_caught_up``, lags. With ``if_empty``, pause the publishers until the queue is empty, so that nothing is
+    redelivered, and fail with ``conflict`` if that takes more than a moment.
     """
 
     target: str | None = None
     if_caught_up: bool = False
-    if_unnoticed: Annotated[bool, Since(17)] = False
+    if_empty: Annotated[bool, Since(17)] = False
 
 
 @declare("balance", "read")

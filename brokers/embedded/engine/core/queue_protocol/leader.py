@@ -91,6 +91,8 @@ OVER_SHARE_EXCESS_BYTES: Final = 1 << 20
 """Unneeded log bytes that trigger compaction of a transient MQTT queue which exceeds its memory share."""
 
 _TYPES_WITH_RUNS: Final = {m.Settle, m.Attach, m.Held}
+_TYPES_THAT_PASS_PUBLISHES: Final = {m.Publish, m.Settle, m.Credit}
+"""Any other message must see the effect of earlier publishes, so it ends ``Publishes.withheld``."""
 
 
 def _runs_of(message: Any) -> list[Run]:
@@ -266,6 +268,8 @@ class QueueLeader:
             return
         if node in self._handshakes.unanswered and not self._handshakes.is_reply(node, message):
             return
+        if self.publishes.withheld is not None and type(message) not in _TYPES_THAT_PASS_PUBLISHES:
+            self.publishes.release()
         component, handle = self.handlers[type(message)]
         handle(component(self), node, message)
 
@@ -436,12 +440,12 @@ class QueueLeader:
         return is_proposing or bool(self.settlements.pending or self.limits.pending_removals)
 
     @property
-    def can_transfer_unnoticed(self) -> bool:
-        """True if a change of the leader now would repeat no work and set no ``redelivered`` flag."""
+    def is_empty(self) -> bool:
+        """True if every accepted message is settled. A new leader then has nothing to redeliver or to forward."""
         dispatcher = self.dispatcher
-        # A redrive reserves its messages with a negative consumer number.
-        is_forwarding = bool(self.state.dying) or any(number < 0 for _, number in dispatcher.attached)
-        return self.deliveries.has_used_watermark and not (is_forwarding or dispatcher.is_gated)
+        return not (
+            dispatcher.ready or dispatcher.held or dispatcher.unavailable or self.publishes.uncommitted_count
+        )
 
     def is_in_use(self) -> bool:
         """Return whether this call or an earlier one has found a client that publishes or consumes."""

@@ -43,6 +43,11 @@ class Publishes:
         """Returns whether confirms must wait, because the standby site may have taken over (see ``site_guard``)."""
         self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
         """The messages that clients have published or received, by group and node. See ``Queues.traffic``."""
+        self.withheld: list[tuple[int, m.Publish]] | None = None
+        """The publishes that wait while the queue is emptied for a leadership transfer, or None at other times.
+
+        The proxies keep them too, so their limits apply, and they resend them to the next leader.
+        """
         self._accepted_serials = dict(state.origins)
         self._origin_nodes: dict[int, int] = {}
         self.batches: deque[bytes] = deque()
@@ -74,6 +79,9 @@ class Publishes:
         return serial <= self._accepted_serials.get(origin, 0)
 
     def on_publish(self, node: int, message: m.Publish) -> None:
+        if self.withheld is not None:
+            self.withheld.append((node, message))
+            return
         origin, serial, count = entries.batch_identity(message.batch)
         self._origin_nodes[origin] = node
         accepted = self._accepted_serials.get(origin, 0)
@@ -93,6 +101,12 @@ class Publishes:
             self.send_confirms()
         elif origin not in self._accepted_serials:
             self._outbox.messages.append((node, m.UnknownOrigin(self._group, origin)))
+
+    def release(self) -> None:
+        """Stop withholding publishes, and accept those that have waited."""
+        withheld, self.withheld = self.withheld, None
+        for node, message in withheld or ():
+            self.on_publish(node, message)
 
     def _accept(self, batch: bytes, origin: int, serial: int, count: int) -> None:
         self._accepted_serials[origin] = serial
@@ -158,6 +172,7 @@ class Publishes:
 
     def drop_node(self, node: int) -> None:
         """Stop confirming the batches that ``node`` sent before it reconnected."""
+        self.release()
         self._origin_nodes = {origin: owner for origin, owner in self._origin_nodes.items() if owner != node}
         self._serials_to_confirm.pop(node, None)
 

@@ -239,6 +239,12 @@ class Recorder:
         self._first_event_at = -1
         """Time of the oldest event that is in no journal yet, or -1."""
         self._last_journal_at = 0
+        self.is_urgent = False
+        """True while a leadership transfer waits for ``has_unproposed_events`` to be false."""
+
+    @property
+    def has_unproposed_events(self) -> bool:
+        return bool(self._unstamped_events) or self._first_event_at >= 0
 
     def record(self, event: MessageEvent, receiver: Receiver | None, ranges: Iterable[Run]) -> None:
         """Record an event, such as a delivery or an ack, for the messages in ``ranges``."""
@@ -274,7 +280,7 @@ class Recorder:
         if due is None:
             return None
         if self._first_event_at <= now < due and not (
-            piggyback and now - self._last_journal_at >= JOURNAL_INTERVAL_MS
+            self.is_urgent or (piggyback and now - self._last_journal_at >= JOURNAL_INTERVAL_MS)
         ):
             return None
         self.in_flight = self._coalescer.journal(now, self._state.journals.last)

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 MOVES_PER_ROUND = 24
 MAX_CONCURRENT_MOVES = 8
 ROUND_INTERVAL_S = 1.0
-RETRY_AFTER_S = 60.0
-"""Delay before a failed leadership transfer of a queue is retried."""
+MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 60.0, 86_400.0
+"""The delay after a failed transfer of a queue. It doubles each time, because an attempt can pause publishers."""
 PREFERENCES_FORMAT = 17
 WINDOW_S = 2.0
 """The length of a traffic sample. A preference needs two consecutive ones."""
@@ -41,8 +41,8 @@ PREFERENCE_TTL_S = 600.0
 """The time for which an idle queue keeps its preference, so that bursts do not move its leader back and forth."""
 HOLD_S = 600.0
 """The time after a transfer in which a leader does not follow its traffic, unless a node leaves or returns."""
-MAX_FOLLOWING_MESSAGES = 10_000
-"""A longer queue does not follow its traffic, because a new leader may have to index all of its messages."""
+REPLAN_DELAY_PER_QUEUE_S = 0.001
+"""An empty plan delays the next one by this time for each queue, which bounds the share of time for planning."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,6 +70,10 @@ class Balancer:
         self._preferences: dict[int, tuple[list[int], float]] = {}
         """The preferred nodes of each recently busy queue, and the time at which they expire."""
         self._held_until: dict[int, float] = {}
+        self._retry_delays_s: dict[int, float] = {}
+        self._eligible: set[int] = set()
+        self._is_following = False
+        """True while the imbalance comes only from leaders that have followed their traffic."""
         self._balanced_at: object = None
         """The inputs of the latest plan, if it was empty. A plan costs time for each queue."""
 
@@ -118,8 +122,6 @@ class Balancer:
             group: sorted(nodes)
             for group, messages in window.items()
             if (nodes := find_preferred_nodes((messages, self._previous_window.get(group, {}))))
-            if (replica := self._queues.replicas.get(group))
-            and replica.state.messages <= MAX_FOLLOWING_MESSAGES
         }
         self._previous_window = window
         if preferences:
@@ -131,6 +133,7 @@ class Balancer:
             group: item for group, item in self._preferences.items() if item[1] > now and group in by_group
         }
         self._held_until = {group: deadline for group, deadline in self._held_until.items() if deadline > now}
+        self._retry_delays_s = {group: s for group, s in self._retry_delays_s.items() if group in by_group}
         self._retry_at = {group: deadline for group, deadline in self._retry_at.items() if deadline > now}
 
     def leaders(self) -> dict[int, int]:
@@ -186,8 +189,10 @@ class Balancer:
         """Transfer a few queue leaderships if automatic rebalancing is due. Called about twice a second."""
         now = self._scheduler.now()
         live = self._directory.live_nodes()
-        if self._reachable_since.keys() != set(live):
+        if (eligible := self.eligible_nodes) != self._eligible:
+            self._eligible, self._is_following = eligible, False
             self._held_until.clear()
+            self._retry_at.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
             self._expire(now)
@@ -209,10 +214,15 @@ class Balancer:
             return
         if not (moves := self.plan(follows_traffic=True)):
             self._balanced_at = inputs
+            self._is_following &= bool(self._retry_at)
+            self._next_round_at += REPLAN_DELAY_PER_QUEUE_S * len(self._metadata.state.by_group)
             return
-        # The other transfers make up for these, so they would be in vain if these failed.
+        # Only a skewed cluster justifies redeliveries. Following the traffic and making up for it do not.
         following = [move for move in moves if move.target in self._preferences.get(move.group, ([], 0))[0]]
-        if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], is_automatic=True):
+        if_empty = self._is_following or bool(following)
+        counts = self.leaders().values()
+        self._is_following |= bool(following) and max(counts) - min(counts) <= 1
+        if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], if_empty=if_empty):
             _log.info("moved %d queue leaders to their clients, or to rebalance the cluster", len(completed))
 
     async def move(self, max_moves: int, deadline: float) -> list[LeaderTransfer]:
@@ -220,7 +230,7 @@ class Balancer:
         return await self._execute(self.plan()[:max_moves], deadline)
 
     async def _execute(
-        self, moves: list[LeaderTransfer], deadline: float = inf, *, is_automatic: bool = False
+        self, moves: list[LeaderTransfer], deadline: float = inf, *, if_empty: bool = False
     ) -> list[LeaderTransfer]:
         pending, completed = iter(moves), []
 
@@ -228,20 +238,19 @@ class Balancer:
             for move in pending:
                 if self._scheduler.now() > deadline:
                     return
-                if await self._transfer(move, is_automatic):
+                if await self._transfer(move, if_empty):
                     completed.append(move)
 
         await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_MOVES)))
         return completed
 
-    async def _transfer(self, move: LeaderTransfer, is_automatic: bool) -> bool:
+    async def _transfer(self, move: LeaderTransfer, if_empty: bool) -> bool:
         if (info := self._metadata.state.by_group.get(move.group)) is None:
             return False
-        is_busy = move.group in self._preferences
         command = api.TransferLeadership(
             self._directory.node_name(move.target),
             if_caught_up=True,
-            if_unnoticed=is_busy and is_automatic,
+            if_empty=if_empty,
             vhost=info.vhost,
             name=info.name,
         )
@@ -249,8 +258,13 @@ class Balancer:
             await self._calls.call_node(self._me, command)
         except ControlError as error:
             _log.info("could not transfer the leadership of queue %r: %s", info.name, error.text)
-            self._retry_at[move.group] = self._scheduler.now() + RETRY_AFTER_S
+            delay_s = (
+                self._retry_delays_s.get(move.group, MIN_RETRY_DELAY_S) if if_empty else MIN_RETRY_DELAY_S
+            )
+            self._retry_at[move.group] = self._scheduler.now() + delay_s
+            self._retry_delays_s[move.group] = min(2 * delay_s, MAX_RETRY_DELAY_S)
             return False
-        if is_busy:
+        self._retry_delays_s.pop(move.group, None)
+        if move.group in self._preferences:
             self.hold(move.group)
         return True
