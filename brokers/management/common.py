@@ -171,7 +171,7 @@ def run_operation(operation: Operation, command: BaseCommand | None = None) -> N
             return
         if has_instructions and current.state in Operation.OPEN_STATES and current.step != last_step:
             last_step = current.step
-            command.stderr.write(last_step, str)
+            command.stderr.write(last_step or f"The operation is {current.state}.", str)
         if has_progress_bar:
             bar = ("#" * (PROGRESS_BAR_WIDTH * current.progress // 100)).ljust(PROGRESS_BAR_WIDTH, ".")
             command.stderr.write(f"\r[{bar}] {current.progress:3} % {current.step[:60]:60}", ending="")

@@ -151,8 +151,8 @@ def run_slice(
 ) -> bool:
     """Run an operation for about ``seconds``, and return whether the caller must run or enqueue it again.
 
-    ``on_step`` is called with the ``Operation`` after every checkpoint. Returns False if the operation is paused,
-    has ended, or is leased by another process.
+    ``on_step`` is called with the ``Operation`` after every checkpoint and before every retry. Returns False if the
+    operation is paused, has ended, or is leased by another process.
     """
     operation = _claim(pk)
     if operation is None:
@@ -170,12 +170,14 @@ def run_slice(
 def run_to_completion(operation: Operation, on_step: Callable[[Operation], None] | None = None) -> None:
     """Run a background operation in this thread until it ends, and refresh ``operation``.
 
-    If a worker holds the operation's lease, wait for the worker instead.
+    If a worker holds the operation's lease, wait for the worker instead, and call ``on_step`` at every poll.
     """
     while operation.state in Operation.OPEN_STATES:
         if not run_slice(operation.pk, on_step=on_step):
             operation.refresh_from_db()
             if operation.state in Operation.OPEN_STATES:
+                if on_step is not None:
+                    on_step(operation)
                 time.sleep(POLL_INTERVAL_S)
 
 
@@ -239,6 +241,7 @@ class _Attempt:
                     )
                     return False
                 self._write(step=_("waiting: %s") % error)
+                self._report_step()
                 backoff = min(max(SLEEP_INTERVAL_S, 2 * backoff), 5.0)
             except ClusterError as error:
                 self._fail(str(error))
@@ -303,6 +306,9 @@ class _Attempt:
             progress=percent(step.done, step.total),
             step=step.note,
         )
+        self._report_step()
+
+    def _report_step(self) -> None:
         if self._on_step is not None:
             self._on_step(self._operation)
 
@@ -392,8 +398,7 @@ class _Attempt:
             self._span.set_error(operation.error)
         requester = operation.created_by or "the console"
         logger.info("operation %s (%s) by %s: %s", operation.pk, operation, requester, state)
-        if self._on_step is not None:
-            self._on_step(operation)
+        self._report_step()
 
     def _write(self, *, release: bool = False, **changes: Any) -> None:
         """Save ``changes`` and renew or release the lease. Raises ``_LeaseLost`` if it is no longer held."""

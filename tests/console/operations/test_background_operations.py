@@ -8,10 +8,12 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Mapping
 from datetime import timedelta
+from io import StringIO
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
+from django.core.management.base import BaseCommand
 from django.utils import timezone
 
 from brokers import models
@@ -21,6 +23,7 @@ from brokers.db import leases
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
+from brokers.management.common import run_operation
 from brokers.models import Operation
 from tests.timeouts import until
 
@@ -205,6 +208,20 @@ def test_worker_that_lost_its_lease_stops_writing(
     assert (operation.cursor, operation.step, operation.state) == ({"number": 2}, "the other's", "running")
 
 
+def test_command_prints_the_steps_that_another_process_runs(
+    operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    updates = iter([{"step": "at 1"}, {"step": "at 1"}, {"state": "paused", "step": ""}, {"state": "done"}])
+    monkeypatch.setattr(
+        worker, "run_slice", lambda pk, on_step: not Operation.objects.update(**next(updates))
+    )
+    monkeypatch.setattr(worker, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(CountingOperation, "has_instructions", True)
+    output = StringIO()
+    run_operation(operation, BaseCommand(stderr=output))
+    assert output.getvalue().splitlines() == ["at 1", "The operation is paused."]
+
+
 def test_pause_and_resume(
     operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -287,7 +304,9 @@ def test_operation_retries_while_the_cluster_is_unavailable(
             raise ClusterUnavailable("no node answered")
 
     operation_type.before_step = flaky
-    assert not worker.run_slice(operation.pk)
+    reported: list[str] = []
+    assert not worker.run_slice(operation.pk, on_step=lambda row: reported.append(row.step))
+    assert reported[2:7] == ["at 3", *["waiting: no node answered"] * 3, "at 4"]
     assert operation_type.counted == [1, 2, 3, 4, 5]
     assert [job.was_interrupted for job in operation_type.jobs] == [False, True, True, True]
     assert refresh(operation).state == "done"
