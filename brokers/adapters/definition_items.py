@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -64,10 +65,14 @@ def short_name(item: Item) -> str:
 
 
 def format_items(items: Iterable[Item]) -> str:
-    """Format ``items`` as "queues: mail, orders; users: ann", or return "" if there are none."""
+    """Format ``items`` as "queues: mail, orders; users: ann", or return "" if there are none.
+
+    A name that several items have, such as one in several virtual hosts, is followed by their number.
+    """
     parts = []
     for section, rows in sorted(definitions_of(items).items()):
-        names = sorted(short_name(Item(section, row)) for row in rows)
+        counts = Counter(short_name(Item(section, row)) for row in rows)
+        names = [name if count == 1 else f"{name} ({count:,})" for name, count in sorted(counts.items())]
         if len(names) > MAX_LISTED_NAMES:
             names[MAX_LISTED_NAMES:] = [f"+{len(names) - MAX_LISTED_NAMES:,}"]
         parts.append(f"{section}: {', '.join(names)}")

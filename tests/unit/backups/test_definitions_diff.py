@@ -24,6 +24,18 @@ def test_default_queue_type_is_not_a_difference(first: object, second: object, i
         assert bool(fields) == is_different
 
 
+@pytest.mark.parametrize("node_default", ["classic", "quorum"])
+@pytest.mark.parametrize("exported", ["classic", "quorum"])
+def test_virtual_host_without_a_default_queue_type_has_that_of_the_node(
+    monkeypatch: pytest.MonkeyPatch, node_default: str, exported: str
+) -> None:
+    monkeypatch.setenv("MQ_DEFAULT_QUEUE_TYPE", node_default)
+    rabbitmq = Item("vhosts", {"name": "/", "metadata": {"default_queue_type": exported}})
+    embedded = Item("vhosts", {"name": "/", "default_queue_type": ""})
+    expected = [] if exported == node_default else ["default_queue_type"]
+    assert rabbitmq.differing_fields(embedded) == embedded.differing_fields(rabbitmq) == expected
+
+
 @pytest.mark.parametrize(
     ("section", "variant", "usual"),
     [
@@ -71,6 +83,11 @@ def test_binding_is_identified_by_its_routing_key_and_unordered_arguments() -> N
         binding(arguments={"a": 1}).label
         == """binding 'e' → queue 'q' with key '' and {"a": 1} in vhost '/'"""
     )
+
+
+def test_repeated_names_are_counted() -> None:
+    items = [Item("permissions", {"user": user, "vhost": vhost}) for user, vhost in ("a1", "a2", "b1")]
+    assert format_items(items) == "permissions: a (2), b"
 
 
 def test_long_list_of_items_is_truncated() -> None:

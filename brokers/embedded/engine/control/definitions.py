@@ -19,6 +19,7 @@ from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
+from brokers.environment import env
 
 Row = Mapping[str, Any]
 Definitions = Mapping[str, Sequence[Row]]
@@ -305,7 +306,11 @@ def _is_same(name: str, saved: Any, present: Any) -> bool:
         if "stream" in (saved.get(QUEUE_TYPE), present.get(QUEUE_TYPE)):  # Never a default type.
             keys.add(QUEUE_TYPE)
         return all(key in saved and key in present and saved[key] == present[key] for key in keys)
-    return bool(saved == present) or (name == "default_queue_type" and UNDEFINED in (saved, present))
+    if name == "default_queue_type":
+        # RabbitMQ 4 exports the node's default for a virtual host that has none. This broker exports "".
+        default = env.MQ_DEFAULT_QUEUE_TYPE
+        return UNDEFINED in (saved, present) or (saved or default) == (present or default)
+    return bool(saved == present)
 
 
 def is_section(rows: object) -> bool:
