@@ -19,6 +19,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from brokers.db import leases
+from brokers.features.migration.state import MigrationState
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts import metrics, writer
@@ -68,13 +69,15 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
         heartbeats.record(heartbeats.EVALUATION_RESUMED, now)
     clusters = list(Cluster.objects.all())
     snapshots = metrics.read_snapshots(clusters, now, poll_directly=poll_directly)
-    rules = list(Rule.objects.filter(enabled=True))
-    findings = {
-        cluster.pk: _evaluate_cluster(cluster, rules, snapshots[cluster.pk], period_s) for cluster in clusters
-    }
-    diagnoses = {
-        cluster.pk: judge(cluster, rules, snapshots[cluster.pk], findings[cluster.pk]) for cluster in clusters
-    }
+    enabled_rules = list(Rule.objects.filter(enabled=True))
+    rules, findings, diagnoses = {}, {}, {}
+    for cluster in clusters:
+        pk, snapshot = cluster.pk, snapshots[cluster.pk]
+        # The finish of a migration asks the user to shut RabbitMQ down, so its alerts would never be resolved.
+        is_retired = not snapshot.is_reachable and MigrationState(cluster).finished
+        rules[pk] = [] if is_retired else enabled_rules
+        findings[pk] = _evaluate_cluster(cluster, rules[pk], snapshot, period_s)
+        diagnoses[pk] = judge(cluster, rules[pk], snapshot, findings[pk])
     with transaction.atomic():
         heartbeat = heartbeats.lock_row(heartbeats.EVALUATION)
         latest_plausible = now + timedelta(seconds=time.monotonic() - started) + leases.MAX_CLOCK_SKEW
@@ -83,7 +86,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
         changes: list[AlertChange] = []
         pending_delays_s: list[float] = []
         for cluster in clusters:
-            alert_writer = writer.AlertWriter(cluster, rules, now)
+            alert_writer = writer.AlertWriter(cluster, rules[cluster.pk], now)
             alert_writer.write(findings[cluster.pk], diagnoses[cluster.pk])
             changes += alert_writer.changes
             pending_delays_s += alert_writer.pending_delays_s

@@ -12,7 +12,8 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from brokers.adapters.types import Node
-from brokers.models import Cluster
+from brokers.features.migration.state import FINISH
+from brokers.models import Cluster, Operation
 from monitoring import heartbeats
 from monitoring.alerts import actions, builtin, evaluation, writer
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Rule
@@ -135,6 +136,20 @@ def test_alerts_keep_their_state_while_the_cluster_is_unreachable(
     clock.evaluate()
     clock.evaluate()
     assert open_alerts() == [("node-down", "node3", "firing")]
+
+
+def test_cluster_that_is_shut_down_after_its_migration_has_no_alerts(
+    row: Cluster, clock: Clock, fake: FakeCluster
+) -> None:
+    Operation.objects.create(cluster=row, kind=FINISH, state=Operation.State.DONE)
+    fake.nodes[3] = DOWN_NODE
+    clock.evaluate()
+    clock.evaluate()
+    assert open_alerts() == [("node-down", "node3", "firing")]
+    fake.unavailable_reason = "connection refused"
+    clock.evaluate()
+    clock.evaluate()
+    assert open_alerts() == []
 
 
 def test_silenced_alert_is_notified_when_the_silence_ends(
