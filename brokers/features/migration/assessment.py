@@ -159,13 +159,15 @@ class Assessment:
             if protocol.startswith("AMQP 0") or values["plugin"] in self._installation.plugins:
                 level, text = "ok", _("%(protocol)s clients need only the new address.")
             elif values["plugin"] in SUPPORTED_PLUGINS:
-                text = _("%(protocol)s is not enabled here. Add %(plugin)s to enabled_plugins.")
+                text = _(
+                    "%(protocol)s is not enabled on the embedded cluster. Add %(plugin)s to enabled_plugins."
+                )
             else:
                 text = _("The protocol %(protocol)s is not supported. Change these clients to AMQP 0-9-1.")
             yield from _if_any(level, "protocol", text % values, clients)
         if not self._installation.has_tls:
             text = _(
-                "These clients use TLS, which is not configured here. Copy ssl_options to rabbitmq.conf."
+                "These clients use TLS, but the embedded cluster does not. Copy ssl_options to its rabbitmq.conf."
             )
             yield from _if_any(
                 "blocker", "tls", text, _clients(item for item in self._connections if item.tls)
@@ -173,7 +175,9 @@ class Assessment:
         if not self._installation.accepts_remote_clients:
             text = _("The broker listens only on loopback. Set listeners.tcp.default in rabbitmq.conf.")
             yield from _if_any("difference", "listener", text, _clients(self._remote_connections()))
-        text = _("These plugins do not exist here. Check that no application or script depends on them.")
+        text = _(
+            "The embedded cluster lacks these plugins. Check that no application or script depends on them."
+        )
         yield from _if_any("difference", "plugins", text, self._plugins - SUPPORTED_PLUGINS)
         text = _(
             "These protocols are enabled only on RabbitMQ. If clients use them, add them to enabled_plugins."
@@ -188,23 +192,28 @@ class Assessment:
         users = {item["name"]: item for item in self.items if item.section == "users"}
         if not (env.MQ_OAUTH_ISSUER or any("http" in str(backend) for backend in env.MQ_AUTH_BACKENDS)):
             text = _(
-                "These clients log in through an external backend. Configure OAuth 2 or the HTTP backend here, or "
-                "create their users. LDAP is not supported."
+                "These clients log in through an external backend. Configure OAuth 2 or the HTTP backend on the "
+                "embedded cluster, or create their users. LDAP is not supported."
             )
             external = (item for item in self._connections if item.user not in users)
             yield from _if_any("blocker", "auth-backend", text, _clients(external))
-        text = _("These users can log in only from loopback here. Create other users, or set loopback_users.")
+        text = _(
+            "The embedded cluster admits these users only from loopback. Create other users, or set loopback_users."
+        )
         restricted = (item for item in self._remote_connections() if item.user in env.MQ_LOOPBACK_USERS)
         yield from _if_any("blocker", "loopback-users", text, _clients(restricted))
         text = _(
-            "These users already exist here. They keep their own password, which may differ, and get RabbitMQ's "
-            "permissions in new virtual hosts. Set the password with mqconsole ctl change_password."
+            "The embedded cluster already has these users. They keep their own password, which may differ, and get "
+            "RabbitMQ's permissions in new virtual hosts. Set the password with mqconsole ctl change_password."
         )
         kept = (item["name"] for item, fields in self._different.items() if "password_hash" in fields)
         yield from _if_any("difference", "existing-users", text, kept)
         new_users = [item for item in self.absent if item.section == "users"]
         if "guest" not in env.MQ_LOOPBACK_USERS:
-            text = _("This user could log in from any host here. Change its password, or set loopback_users.")
+            text = _(
+                "The embedded cluster would admit this user from any host. Change its password, or set "
+                "loopback_users."
+            )
             yield from _if_any("difference", "guest", text, {"guest"} & {item["name"] for item in new_users})
         if env.MQ_BROKER_SIGN_IN:
             text = _(
@@ -238,7 +247,8 @@ class Assessment:
 
     def _conflicts(self) -> Iterator[Finding]:
         text = _(
-            "These definitions exist here with other settings, and are kept. To copy them, delete them here."
+            "The embedded cluster has these definitions with other settings, and keeps them. To copy them, delete "
+            "them on the embedded cluster."
         )
         yield from _if_any("difference", "conflicts", text, describe_conflicts(self._different))
         keys = {queue.key for queue in self._queues}
@@ -265,7 +275,7 @@ class Assessment:
         if parse_release(self.version) < DEFAULT_DELIVERY_LIMIT_SINCE:
             text = _(
                 "As in RabbitMQ 4, these quorum queues drop or dead-letter a message after 20 requeues. To prevent "
-                "that, set delivery-limit to -1 in their policy here."
+                "that, set delivery-limit to -1 in their policy on the embedded cluster."
             )
             unlimited = (
                 queue for queue in queues if queue.type == "quorum" and not self._has_delivery_limit(queue)

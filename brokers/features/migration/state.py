@@ -13,6 +13,7 @@ PREPARE: Final = "prepare-migration"
 MIGRATE: Final = "migrate-vhost"
 ROLL_BACK: Final = "roll-back-migration"
 FINISH: Final = "finish-migration"
+STEPS: Final = (PREPARE, MIGRATE, ROLL_BACK, FINISH)
 _COMPLETED_STATES: Final = (Operation.State.DONE, Operation.State.PARTIAL)
 VHostState = Literal[
     "not-prepared", "prepared", "migrating", "migrated", "rolling-back", "rolled-back", "incomplete"
@@ -30,8 +31,7 @@ class MigrationState:
     """The progress of the migration from the RabbitMQ cluster ``row``."""
 
     def __init__(self, row: models.Cluster) -> None:
-        kinds = (PREPARE, MIGRATE, ROLL_BACK, FINISH)
-        self._operations = list(row.operations.filter(kind__in=kinds).order_by("pk")) if row.pk else []
+        self._operations = list(row.operations.filter(kind__in=STEPS).order_by("pk")) if row.pk else []
         self.prepared: set[str] = set()
         self.latest: dict[str, Operation] = {}
         """The last migration or rollback of each virtual host."""

@@ -36,7 +36,14 @@ class MigrationPage(PollingPage):
             (vhost, migration.describe(vhost), migration.latest.get(vhost), usage)
             for vhost, usage in (result["query_result"] or {}).items()
         ]
-        return {**result, "migration": migration, "rows": rows}
+        states = {row[1] for row in rows}
+        return {
+            **result,
+            "migration": migration,
+            "rows": rows,
+            "needs_preparation": "not-prepared" in states,
+            "can_finish": states == {"migrated"},
+        }
 
 
 class StepView(OperationView):

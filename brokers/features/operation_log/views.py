@@ -18,7 +18,7 @@ from brokers.db.text_search import search_filter
 from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
-from brokers.features.migration.state import MIGRATE, ROLL_BACK
+from brokers.features.migration.state import MIGRATE, ROLL_BACK, STEPS
 from brokers.features.moves.operations.move import MoveVHost, progress_table_rows
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
@@ -118,6 +118,7 @@ class OperationPage(Page):
             "move_rows": progress_table_rows(operation.cursor)
             if operation and operation.kind == MoveVHost.name
             else (),
+            "is_migration_step": operation and operation.kind in STEPS,
             "is_migrating": operation and operation.kind in (MIGRATE, ROLL_BACK) and not operation.finished,
             "originals": original_messages(self.cluster, operation) if operation and is_readable else (),
             "is_readable": is_readable,

@@ -291,5 +291,9 @@ def format_status(rows: Sequence[Mapping[str, Any]]) -> str:
         for row in rows
     ]
     is_complete = all(row["state"] == "migrated" for row in rows)
-    hint = "Next step: --finish. Until then, --roll-back returns to RabbitMQ."
-    return f"Virtual hosts\n{_format_list(lines)}" + (f"\n{hint}" if is_complete else "")
+    hint = (
+        "--finish. Until then, --roll-back returns to RabbitMQ."
+        if is_complete
+        else "run the command without options. --finish needs all virtual hosts migrated, also unused ones."
+    )
+    return f"Virtual hosts\n{_format_list(lines)}\nNext step: {hint}"

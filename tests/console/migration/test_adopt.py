@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from io import StringIO
@@ -313,6 +314,7 @@ def test_nothing_runs_without_a_confirmation(rabbit: Side, embedded: Side) -> No
     rabbit.declare("orders")
     output = adopt()
     assert "Next step: Prepare migration" in output
+    assert "--finish needs all virtual hosts migrated" in output
     assert "canary" not in output
     assert (Cluster.objects.count(), Operation.objects.count(), embedded.stored.imported) == (1, 0, [])
 
@@ -533,6 +535,23 @@ def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(
 
 
 @pytest.mark.integration
+def test_the_pages_lead_to_the_next_step(
+    registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
+) -> None:
+    admin, url = login_as("admin"), "/clusters/old/migration/"
+
+    def primary_buttons() -> list[str]:
+        return re.findall(r'class="button primary"[^>]*>([^<]+)</a>', admin.get(url).content.decode())
+
+    Operation.objects.create(cluster=registered, kind=PREPARE, state="done", params={"vhosts": ["other"]})
+    assert primary_buttons() == ["Assess RabbitMQ…"]
+    for kind in (PREPARE, MIGRATE):
+        record(registered, kind)
+    assert primary_buttons() == ["Finish migration…"]
+    page = admin.get(f"/clusters/old/operations/{Operation.objects.latest('pk').pk}/").content.decode()
+    assert f'href="{url}">View migration' in page
+
+
 def test_the_page_shows_the_remaining_clients(
     registered: Cluster, rabbit: Side, login_as: Callable[[str], Client]
 ) -> None:
