@@ -33,6 +33,11 @@ class NameConverter:
         return _UNSAFE.sub(lambda match: f"~{ord(match[0]) & 0xFF:02X}", value)
 
 
+def replace_unprintable(text: str) -> str:
+    """Replace control characters except newlines. A name that a client chose can contain terminal commands."""
+    return "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
+
+
 def queue_name(vhost: str, name: str) -> str:
     """Return a queue's display name, prefixed with its virtual host unless that is "/"."""
     return name if vhost == "/" else f"{vhost}: {name}"

@@ -15,7 +15,7 @@ from django.conf import settings
 
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
-from brokers.adapters.definition_items import compare, extract_policies
+from brokers.adapters.definition_items import SESSION_QUEUE, compare, extract_policies
 from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.installation import (
     BUILD,
@@ -31,7 +31,7 @@ from brokers.adapters.types import ClusterUpdate, Queue
 from brokers.environment import env
 from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
-from brokers.features.migration.usage import MQTT_SESSION_PREFIX, list_clients
+from brokers.features.migration.usage import list_clients
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.text.formatting import number, rate, size
@@ -256,12 +256,9 @@ class Assessment:
 
     def _behavior(self) -> Iterator[Finding]:
         copied = {(item["vhost"], item["name"]) for item in self.items if item.section == "queues"}
-        sessions = [queue for queue in self._queues if queue.name.startswith(MQTT_SESSION_PREFIX)]
-        queues = [
-            item
-            for item in self._queues
-            if item.key in copied and not item.name.startswith(MQTT_SESSION_PREFIX)
-        ]
+        sessions = [queue for queue in self._queues if SESSION_QUEUE.fullmatch(queue.name)]
+        copied -= {queue.key for queue in sessions}
+        queues = [queue for queue in self._queues if queue.key in copied]
         if parse_release(self.version) < DEFAULT_DELIVERY_LIMIT_SINCE:
             text = _(
                 "As in RabbitMQ 4, these quorum queues drop or dead-letter a message after 20 requeues. To prevent "

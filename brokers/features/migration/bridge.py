@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import inf
 from typing import Any, Final
@@ -12,12 +12,7 @@ from brokers import models
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import (
-    DELAYED_EXCHANGE_TYPE,
-    ExchangeRow,
-    QueueBehavior,
-    ResourceKind,
-)
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow, ResourceKind
 from brokers.adapters.types import Queue
 from brokers.features.migration.direction import (
     OPPOSITE,
@@ -72,6 +67,8 @@ class Phase:
 class Route:
     """A queue on both sides, or a temporary queue with its stand-in."""
 
+    key: str
+    """Identifies the route in the cursor and in the name of its shovel."""
     name: str
     history: QueueHistory
     queues: dict[Side, Queue] = field(default_factory=dict)
@@ -151,40 +148,38 @@ class VHostBridge:
         started = {name for link in self.links.values() for name in link.started()}
         routes = self._read_routes(views, started, phase)
         self.mirror.update(views, self._find_temporary_queues(routes, views, phase))
-        behaviors = {
-            side: view.topology.behaviors(list(view.queues.values())) for side, view in views.items()
-        }
-        for route in routes.values():
+        for route in routes:
             if len(route.queues) == len(OPPOSITE):
                 self._choose_source(route, phase)
             if side := route.source:
                 source, target = route.queues[side], route.queues[OPPOSITE[side]]
-                behavior = behaviors[OPPOSITE[side]][target.key]
+                behavior = views[OPPOSITE[side]].behaviors[target.name]
                 if not (accepts_loss or route.is_stream):
                     route.max_messages = free_capacity(source, target, behavior)
                 # A shovel also keeps an idle copy from expiring.
                 is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None
                 is_kept = not phase.is_ending and (is_urgent or route.history.shovel == side)
                 if route.max_messages == 0:
-                    route.source, route.status = (
-                        None,
-                        _("the other side's queue is full; raise its limit, or accept the risk of loss"),
+                    route.source = None
+                    route.status = _(
+                        "the other side's queue is full; raise its limit, or accept the risk of loss"
                     )
                 elif not (route.has_messages or is_kept or route.is_stream):
                     route.source = None
-        self._check_shovels(routes, views, behaviors, phase.now)
-        self._update_shovels(routes, started, behaviors)
+        self._check_shovels(routes, views, phase.now)
+        self._update_shovels(routes, views, started)
         self._measure(routes, views, phase)
 
-    def _shovel(self, key: str, route: Route, side: Side) -> QueueShovel:
-        source, target = (route.queues.get(end) for end in (side, OPPOSITE[side]))
-        return QueueShovel(
-            self.links[side], source.name if source else "", f"-{digest(key)}", target.name if target else ""
+    def _shovel(self, route: Route, side: Side) -> QueueShovel:
+        """Return the shovel that takes the route's messages from ``side``."""
+        source, target = (
+            route.queues[end].name if end in route.queues else "" for end in (side, OPPOSITE[side])
         )
+        return QueueShovel(self.links[side], source, f"-{digest(route.key)}", target)
 
     def _read_routes(
         self, views: Mapping[Side, VHostView], started: Collection[str], phase: Phase
-    ) -> dict[str, Route]:
+    ) -> list[Route]:
         """Pair the queues of both sides, count them, and record their use."""
         routes: dict[str, Route] = {}
         for side, view in views.items():
@@ -194,12 +189,12 @@ class VHostBridge:
                 owner = OPPOSITE[side] if is_alias else side if is_private(queue) else ""
                 key = f"{owner}:{stand_in_name(queue)}"
                 history = self.histories.get(key) or QueueHistory(stopped_at=phase.started_at)
-                route = routes.setdefault(key, Route(name, history))
+                route = routes.setdefault(key, Route(key, name, history))
                 route.queues[side], route.name = queue, route.name if is_alias else name
         is_exact = phase.is_ending or len(routes) <= MAX_RECOUNTED_QUEUES
-        for key, route in routes.items():
+        for route in routes.values():
             history = route.history
-            shovel = next((side for side in OPPOSITE if self._shovel(key, route, side).name in started), None)
+            shovel = next((side for side in OPPOSITE if self._shovel(route, side).name in started), None)
             had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
             is_unknown = any(queue.lacks_statistics for queue in route.queues.values())
             if (is_exact or is_unknown or shovel or history.shovel or had_shovel) and not route.is_stream:
@@ -207,14 +202,14 @@ class VHostBridge:
                     route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
             history.observe(route.queues, shovel, phase.now)
         self.histories = {key: route.history for key, route in routes.items()}
-        return routes
+        return list(routes.values())
 
     def _find_temporary_queues(
-        self, routes: Mapping[str, Route], views: Mapping[Side, VHostView], phase: Phase
+        self, routes: Sequence[Route], views: Mapping[Side, VHostView], phase: Phase
     ) -> dict[Side, list[Queue]]:
         """Return the queues that need a stand-in, and delete the stand-ins whose queue is gone."""
         temporary: dict[Side, list[Queue]] = {"old": [], "new": []}
-        for route in routes.values():
+        for route in routes:
             history = route.history
             originals = {
                 side: queue
@@ -249,27 +244,21 @@ class VHostBridge:
         elif not route.source:
             route.status = _("waiting for expiry") if expiry_wait_s(history, old) else _("no consumers")
 
-    def _check_shovels(
-        self,
-        routes: Mapping[str, Route],
-        views: Mapping[Side, VHostView],
-        behaviors: Mapping[Side, Mapping[tuple[str, str], QueueBehavior]],
-        now: float,
-    ) -> None:
+    def _check_shovels(self, routes: Sequence[Route], views: Mapping[Side, VHostView], now: float) -> None:
         """Report the errors of the shovels, and withdraw those that cannot recover."""
         health = self.links["old"].shovel_cluster.health()
         links = {link.name: link for link in (health.shovels if health else ()) if link.vhost == self.vhost}
-        for key, route in routes.items():
+        for route in routes:
             history, side = route.history, route.source
             if side is None or history.shovel != side:
                 history.outage = []
                 continue
-            name = self._shovel(key, route, side).name
+            name = self._shovel(route, side).name
             error = links[name].error if name in links and links[name].state != "running" else ""
             route.status = error or _("moving")
             is_source_down = error.startswith("source ") and links[name].state == "error"
             history.outage = list(track_outage(history.outage, now, connected=not is_source_down))
-            limit = behaviors[side][route.queues[side].key].settings.delivery_limit
+            limit = views[side].behaviors[route.queues[side].name].settings.delivery_limit
             # A message that breaks each connection to its source would be dropped after some more attempts.
             timeout_s = inf if limit is None else move_shovels.CONNECT_TIMEOUT_S + reconnect_delay_s(limit)
             if history.outage and history.outage[0] > timeout_s:
@@ -281,34 +270,33 @@ class VHostBridge:
                 route.source = None
 
     def _update_shovels(
-        self,
-        routes: Mapping[str, Route],
-        started: set[str],
-        behaviors: Mapping[Side, Mapping[tuple[str, str], QueueBehavior]],
+        self, routes: Sequence[Route], views: Mapping[Side, VHostView], started: set[str]
     ) -> None:
         """Stop and start shovels. If there are too many, an idle one makes room for a queue with messages."""
-        wanted = sorted(
-            ((key, route, route.source) for key, route in routes.items() if route.source),
-            key=lambda item: (not item[1].is_stream, not item[1].has_messages, not item[1].history.shovel),
+        wanted = [(route, route.source) for route in routes if route.source]
+        wanted.sort(
+            key=lambda item: (not item[0].is_stream, not item[0].has_messages, not item[0].history.shovel)
         )
-        wanted = wanted[: MAX_SHOVELS + sum(route.is_stream for _key, route, _side in wanted)]
-        names = {self._shovel(*item).name for item in wanted}
+        del wanted[MAX_SHOVELS + sum(route.is_stream for route, _side in wanted) :]
+        names = {self._shovel(route, side).name for route, side in wanted}
         for link in self.links.values() if started - names else ():
             link.stop_shovels(keep=names)
         deadline, opened = time.monotonic() + START_TIMEOUT_S, set()
-        for key, route, side in wanted:
+        for route, side in wanted:
             # A shovel in the other direction has only just been stopped, and must settle first.
             if route.history.shovel or time.monotonic() > deadline:
                 continue
             if side not in opened:
                 self.links[side].open()
                 opened.add(side)
-            source, shovel = route.queues[side], self._shovel(key, route, side)
+            source, shovel = route.queues[side], self._shovel(route, side)
             try:
                 if route.is_stream:
                     shovel.open_stream()
                 else:
-                    shovel.open(behaviors[side][source.key].settings.delivery_limit, route.max_messages)
+                    shovel.open(
+                        views[side].behaviors[source.name].settings.delivery_limit, route.max_messages
+                    )
             except TemporarilyUnavailable:
                 raise
             except (NotFound, RequestRejected) as error:
@@ -320,16 +308,16 @@ class VHostBridge:
                 counts = {"backlog": source.ready or 0, "destination": baseline_of(route.queues["new"])}
                 route.history.baseline = route.history.baseline or counts
 
-    def _measure(self, routes: Mapping[str, Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
+    def _measure(self, routes: Sequence[Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
         rows, link = [], self.links["old"]
         self.remaining = self.consumers = self.activity = 0
-        copies = {key for key, route in routes.items() if route.is_stream and route.source}
+        copies = {route.key for route in routes if route.is_stream and route.source}
         caught_up = link.caught_up() if copies else frozenset()
-        self.has_shovels = any(route.history.shovel for key, route in routes.items() if key not in copies)
-        for key, route in routes.items():
+        self.has_shovels = any(route.history.shovel for route in routes if route.key not in copies)
+        for route in routes:
             history, old = route.history, route.queues.get("old")
             left: int | None = 0
-            if key in copies and self._shovel(key, route, "old").name not in caught_up:
+            if route.key in copies and self._shovel(route, "old").name not in caught_up:
                 left, route.status = None, route.status or _("moving")
             elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
                 left, history.backlog = old.messages, max(history.backlog, old.messages or 0)
@@ -344,7 +332,7 @@ class VHostBridge:
         for name, count in count_delayed_messages(self.clusters["old"], views["old"].exchanges):
             self.remaining += 1 if count is None else count
             rows.append((name, count, _("waiting in the delayed exchange")))
-        names = {route.name for route in routes.values()}
+        names = {route.name for route in routes}
         rows += [(name, 0, error) for name, error in self.mirror.errors.items() if name not in names]
         self.rows = [
             {"vhost": self.vhost, "name": name, "left": left, "status": status} for name, left, status in rows

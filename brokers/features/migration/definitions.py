@@ -19,7 +19,7 @@ from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.environment import env
 from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any
 from brokers.text.translatable import gettext as _
 
 CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX)
@@ -90,8 +90,8 @@ def warn_of_conflicts(
 ) -> Iterator[str]:
     """Yield a sentence if definitions were changed on one side after they were copied."""
     items = select_items(rabbitmq.content().definitions()[1], vhosts)
-    if conflicts := list(describe_conflicts(compare(items, embedded.content().definitions()[1])[1])):
-        yield _("These definitions have other settings here: %s.") % format_names(conflicts)
+    conflicts = describe_conflicts(compare(items, embedded.content().definitions()[1])[1])
+    return format_if_any(_("These definitions have other settings here: %s."), conflicts)
 
 
 def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:

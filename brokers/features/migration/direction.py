@@ -113,6 +113,8 @@ def free_capacity(source: Queue, target: Queue, behavior: QueueBehavior) -> int 
     In that case it reaches its limit only when the queue would have reached it without a migration.
     """
     settings, backlog, capacities = behavior.settings, source.messages or 0, []
+    if target.lacks_statistics and (settings.max_length is not None or settings.max_bytes is not None):
+        return 0  # A queue that cannot be counted may be full.
     if settings.max_length is not None:
         capacities.append(settings.max_length - (target.messages or 0))
     if settings.max_bytes is not None and target.messages:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -31,7 +31,7 @@ from brokers.adapters.link_definitions import (
     parse_link,
 )
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.risks import Risk
 from brokers.text.translatable import gettext as _
 
@@ -79,6 +79,10 @@ def linked_vhosts(rabbitmq: Cluster, vhost: str) -> list[str]:
             linked
         )
     return sorted(linked)
+
+
+def name_side(*, is_rabbitmq: bool) -> str:
+    return "RabbitMQ" if is_rabbitmq else _("the embedded cluster")
 
 
 @dataclass
@@ -217,9 +221,18 @@ class _LinkTransfer:
 
     def _wait_for_backlog(self) -> Iterator[str]:
         """Yield notes until the old link has forwarded the messages that its successor will never receive."""
-        while (backlog := self._count_backlog()) or self._describe_stalled_predecessor():
-            yield self._describe_stalled_predecessor() or _("%s waiting at the source") % backlog
-        period_s = UNKNOWN_BACKLOG_PERIOD_S if backlog is None else IN_FLIGHT_PERIOD_S
+        if (backlog := self._count_backlog()) is None:
+            yield from self._wait(self._describe_stalled_predecessor, UNKNOWN_BACKLOG_PERIOD_S)
+            backlog = self._count_backlog()
+        while (stall := self._describe_stalled_predecessor()) or backlog:
+            yield stall or _("%s waiting at the source") % backlog
+            # A count that fails must not end the wait for a known backlog, unless the link was deleted.
+            count = self._count_backlog()
+            if count is not None or self._old.cluster.shovels().find(self._key) is None:
+                backlog = count
+        # The count of a shovel's queue on RabbitMQ is seconds old.
+        is_stale = self._old.is_rabbitmq and self._key.component == "shovel"
+        period_s = UNKNOWN_BACKLOG_PERIOD_S if is_stale else IN_FLIGHT_PERIOD_S
         yield from self._wait(self._describe_stalled_predecessor, period_s)
 
     def _describe_stalled_predecessor(self) -> str:
@@ -239,12 +252,10 @@ class _LinkTransfer:
         if isinstance(definition, UpstreamDefinition) and self._old.is_rabbitmq:
             return self._count_upstream_queues(definition, links)
         if isinstance(definition, ShovelDefinition) and self._old.is_rabbitmq:
-            # A shovel's own queue is exclusive, and the applications have left. Its count is seconds old.
+            # A shovel's own queue is exclusive, and the applications have left.
             vhosts = {uri.vhost or "/" for uri in definition.src_uris if uri.is_local}
             queues = self._old.cluster.snapshot().queues
-            return (
-                sum(queue.ready or 0 for queue in queues if queue.exclusive and queue.vhost in vhosts) or None
-            )
+            return sum(queue.ready or 0 for queue in queues if queue.exclusive and queue.vhost in vhosts)
         if any(link.backlog is None for link in links):
             return None
         prefetch = (
@@ -300,7 +311,7 @@ def describe_link_problems(
 ) -> Iterator[str]:
     """Yield a sentence for each link of ``vhosts`` that does not run on exactly ``target``."""
     old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
-    old_name, new_name = (_("the embedded cluster"), "RabbitMQ")[:: 1 if to_rabbitmq else -1]
+    old_name, new_name = (name_side(is_rabbitmq=side.is_rabbitmq) for side in (old, new))
     new_items = _read_links(new.cluster, vhosts)
     for key, item in _read_links(old.cluster, vhosts).items():
         values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
@@ -321,12 +332,12 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
     shovels = {key: link for key, link in links.items() if isinstance(link, ShovelDefinition)}
     upstreams = {key: link for key, link in links.items() if isinstance(link, UpstreamDefinition)}
     own_addresses = {address.partition("://")[2] for address in rabbitmq.amqp_addresses()}
-    findings: Mapping[str, list[LinkKey]] = {
+    findings = {
         _(
             "These links have a URI that may refer to RabbitMQ itself: %s. Before you migrate their virtual host, "
             "edit the paused copies, and use amqp:///VHOST for this cluster."
         ): [
-            key
+            key.name
             for key, link in links.items()
             if any(
                 uri.host in _LOOPBACK_HOSTS or f"{uri.host}:{uri.port}" in own_addresses for uri in link.uris
@@ -336,30 +347,28 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
             "These links copy messages, so they run on both sides for a few seconds, and can duplicate the "
             "messages of that time: %s."
         ): [
-            *(key for key, shovel in shovels.items() if shovel.src_exchange is not None),
+            *(key.name for key, shovel in shovels.items() if shovel.src_exchange is not None),
             *(
-                LinkKey("federation-upstream", link.vhost, link.name)
+                link.name
                 for link in health.federation_links
                 if link.type == "exchange" and link.vhost in vhosts
             ),
         ],
         _("These shovels start again at the beginning of their stream or of their count: %s."): [
-            key
+            key.name
             for key, shovel in shovels.items()
             if OFFSET_ARGUMENT in shovel.src_consumer_args or shovel.src_delete_after != "never"
         ],
         _(
             "RabbitMQ leaves its queues at these upstreams (resource-cleanup-mode is never): %s. Delete them after "
             "the migration, or they grow without a limit."
-        ): [key for key, upstream in upstreams.items() if upstream.resource_cleanup_mode == "never"],
+        ): [key.name for key, upstream in upstreams.items() if upstream.resource_cleanup_mode == "never"],
     }
-    for text, keys in findings.items():
-        if keys:
-            yield text % format_names(sorted({key.name for key in keys}))
+    for text, names in findings.items():
+        yield from format_if_any(text, names)
     yield from warn_of_static_shovels(health)
 
 
 def warn_of_static_shovels(health: Health) -> Iterator[str]:
-    if names := sorted({link.name for link in health.shovels if link.type == "static"}):
-        text = _("These static shovels are not migrated: %s. Define them as dynamic shovels first.")
-        yield text % format_names(names)
+    text = _("These static shovels are not migrated: %s. Define them as dynamic shovels first.")
+    return format_if_any(text, (link.name for link in health.shovels if link.type == "static"))

@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from hashlib import sha256
 from typing import Final
 
 from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.adapters.interfaces.topology import Binding, ExchangeRow, ResourceKind
+from brokers.adapters.interfaces.topology import Binding, ExchangeRow, QueueBehavior, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
@@ -70,6 +70,12 @@ class VHostView:
         for binding in bindings:
             if binding.source in self.exchanges and binding.source not in self.move_exchanges:
                 self.bindings.setdefault(binding.target, []).append(binding)
+
+    @cached_property
+    def behaviors(self) -> dict[str, QueueBehavior]:
+        """The effective settings of the queues, by name."""
+        behaviors = self.topology.behaviors(list(self.queues.values()))
+        return {name: behavior for (_vhost, name), behavior in behaviors.items()}
 
     def is_shared_exchange(self, name: str) -> bool:
         is_internal = name not in self.exchanges or INTERNAL_PURPOSE in self.exchanges[name].arguments

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from brokers.adapters.definition_items import SESSION_QUEUE
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
@@ -14,7 +15,6 @@ from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.adapters.types import INTERNAL_PURPOSE, Queue
 
-MQTT_SESSION_PREFIX: Final = "mqtt-subscription-"
 _LINK_CONNECTION: Final = re.compile(
     r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"
 )
@@ -59,13 +59,19 @@ def describe_client(client: Connection) -> str:
 
 def is_private(queue: Queue) -> bool:
     """Return whether ``queue`` belongs to one connection, MQTT session or link."""
-    has_reserved_name = queue.name.startswith((RESERVED_PREFIX, MQTT_SESSION_PREFIX))
+    has_reserved_name = queue.name.startswith(RESERVED_PREFIX) or bool(SESSION_QUEUE.fullmatch(queue.name))
     return queue.exclusive or has_reserved_name or INTERNAL_PURPOSE in queue.arguments
 
 
 def is_drained_by_migration(queue: Queue) -> bool:
     """Return whether a migration empties ``queue``. Streams are copied, and the other exceptions stay behind."""
-    return not (is_private(queue) or queue.auto_delete or queue.type == "stream")
+    return not (is_private(queue) or queue.auto_delete or queue.mqtt_role or queue.type == "stream")
+
+
+def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
+    """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
+    queues = filter(is_drained_by_migration, cluster.snapshot().queues)
+    return cluster.recount_all([queue for queue in queues if queue.vhost in vhosts])
 
 
 def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:

@@ -37,6 +37,7 @@ from brokers.framework.operations.conservation import (
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.text import plurals
+from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -394,19 +395,21 @@ def count_moved_messages(
         yield compare_destination_depth(transfer, baseline["destination"], is_upper_bound=is_upper_bound)
 
 
-def describe_incomplete_copies(link: ShovelBridge, names: Sequence[str]) -> Iterator[str]:
-    """Yield a sentence for each stream in ``names`` whose copy has fewer messages than the source."""
-    streams = [
-        queue for queue in find_queues(link.source, link.source_vhost, names) if queue.type == "stream"
-    ]
-    for source in link.source.recount_all(streams):
-        copy = link.target.find_queue(link.target_vhost, source.name)
-        copied = link.target.recount(copy).messages if copy else 0
-        if (missing := (source.messages or 0) - (copied or 0)) > 0:
+def describe_incomplete_copies(
+    source: Cluster, queues: Iterable[Queue], target: Cluster, target_vhost: str = ""
+) -> Iterator[str]:
+    """Yield a sentence for each stream in ``queues`` whose copy has fewer messages than the source.
+
+    By default, a copy is in the virtual host that has the same name as its source's.
+    """
+    for stream in source.recount_all([queue for queue in queues if queue.type == "stream"]):
+        copy = target.find_queue(target_vhost or stream.vhost, stream.name)
+        copied = target.recount(copy).messages if copy else 0
+        if (missing := (stream.messages or 0) - (copied or 0)) > 0:
             yield _(
                 "The copy of the stream %(queue)s lacks up to %(messages)s. RabbitMQ also counts stored consumer "
                 "offsets, and does not deliver compressed batches over AMQP 0-9-1. Retention can differ too."
-            ) % {"queue": source.name, "messages": plurals.messages(missing)}
+            ) % {"queue": queue_name(*stream.key), "messages": plurals.messages(missing)}
 
 
 def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> Iterator[str]:

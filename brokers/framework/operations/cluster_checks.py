@@ -10,7 +10,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
-from brokers.text.naming import queue_name
+from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
@@ -122,11 +122,16 @@ def format_queue_names(queues: Sequence[Queue], limit: int = 3) -> str:
 
 def format_names(names: Sequence[str], limit: int = 5) -> str:
     """Join the first ``limit`` names, followed by the count of the rest."""
-    # Clients choose many names, which could otherwise contain terminal commands.
-    shown = "".join(char if char.isprintable() else "?" for char in ", ".join(names[:limit]))
+    shown = replace_unprintable(", ".join(names[:limit])).replace("\n", "?")
     if len(names) <= limit:
         return shown
     return _("%(names)s and %(more)s more") % {"names": shown, "more": f"{len(names) - limit:,}"}
+
+
+def format_if_any(text: str, names: Iterable[str]) -> Iterator[str]:
+    """Yield ``text`` with the distinct ``names`` in place of its ``%s``, unless there are none."""
+    if distinct := sorted(set(names)):
+        yield text % format_names(distinct)
 
 
 def majority_warnings(snapshot: ClusterUpdate, *nodes: str) -> Iterator[str]:

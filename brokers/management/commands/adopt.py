@@ -32,6 +32,7 @@ from brokers.management.common import format_plan, raise_unless_done, run_operat
 from brokers.models import Cluster, Operation
 from brokers.network import safe_http
 from brokers.text import plurals
+from brokers.text.naming import replace_unprintable
 
 BLOCKED_EXIT_STATUS: Final = 3
 HEADINGS: Final[Mapping[Level, str]] = {
@@ -94,7 +95,7 @@ class Command(BaseCommand):
             else:
                 self._continue()
         except (ValueError, ClusterError) as error:
-            raise CommandError(str(error)) from error
+            raise CommandError(replace_unprintable(str(error))) from error
         except KeyboardInterrupt:
             raise CommandError("Interrupted. Repeat the command to resume.", returncode=130) from None
 
@@ -185,7 +186,7 @@ class Command(BaseCommand):
                 for vhost, usage in read_usage(self._row.adapter()).items()
             ]
             status, text = {"finished": False, "vhosts": rows}, format_status(rows)
-        self.stdout.write(json.dumps(status) if self._options["json"] else f"\n{text}")
+        self.stdout.write(json.dumps(status) if self._options["json"] else replace_unprintable(f"\n{text}"))
 
     def _migrate(self) -> None:
         state = MigrationState(self._row)
@@ -258,15 +259,14 @@ class Command(BaseCommand):
 
     def _print(self, text: str) -> None:
         """Write text for the user, where it does not mix with JSON."""
-        (self.stderr if self._options["json"] else self.stdout).write(text, str)
+        (self.stderr if self._options["json"] else self.stdout).write(replace_unprintable(text), str)
 
 
 def _format_list(items: Iterable[str], indent: str = "  ", marker: str = "- ") -> str:
     wrapper = textwrap.TextWrapper(
         LINE_WIDTH, indent + marker, indent + "  ", break_long_words=False, break_on_hyphens=False
     )
-    # Clients choose the names of queues, which could otherwise contain terminal commands.
-    return "\n".join(wrapper.fill("".join(c if c.isprintable() else "?" for c in item)) for item in items)
+    return "\n".join(map(wrapper.fill, items))
 
 
 def format_assessment(assessment: Assessment) -> str:

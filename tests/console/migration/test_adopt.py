@@ -34,7 +34,7 @@ from brokers.features.migration.definitions import missing_definitions, returnin
 from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState
-from brokers.features.migration.usage import list_clients
+from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.moves import shovels as move_shovels
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
@@ -353,11 +353,12 @@ def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: 
     rabbit.put(replace(orders, messages=0))
     embedded.declare("log", type="stream", messages=6)
     report = json.loads(adopt("--finish", "--yes", "--json"))["report"]
-    assert "exist only on RabbitMQ: queues: orders." in report[-2]
-    assert "streams have fewer messages here: log." in report[-1]
+    assert "exist only on RabbitMQ: queues: orders." in report[-3]
+    assert "stream log lacks up to 1 message." in report[-2]
     assert "You can shut RabbitMQ down" in adopt("--yes")
 
 
+@pytest.mark.parametrize("messages", [3, None])
 @pytest.mark.parametrize(
     ("name", "arguments"),
     [
@@ -366,14 +367,41 @@ def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: 
     ],
 )
 def test_a_backlog_that_cannot_move_is_a_risk_of_loss(
-    registered: Cluster, rabbit: Side, name: str, arguments: dict[str, str]
+    registered: Cluster, rabbit: Side, name: str, arguments: dict[str, str], messages: int | None
 ) -> None:
-    rabbit.declare(name, messages=3, arguments=arguments)
+    rabbit.declare(name, messages=messages, arguments=arguments)
     rabbit.declare("events", messages=3, auto_delete=True)
     record(registered, MIGRATE)
     with pytest.raises(CommandError, match=rf"stay on RabbitMQ: {name}\. .*--accept-risk loss"):
         adopt("--finish", "--yes")
     assert name in adopt("--finish", "--yes", "--accept-risk=loss")
+
+
+def test_only_the_name_of_a_session_keeps_a_queue_from_moving() -> None:
+    assert not is_drained_by_migration(queue("mqtt-subscription-lampqos1"))
+    assert is_drained_by_migration(queue("mqtt-subscription-events"))
+
+
+def test_the_report_prints_no_terminal_commands(registered: Cluster, rabbit: Side) -> None:
+    rabbit.declare("clear\x1b[2J")
+    record(registered, MIGRATE)
+    output = adopt("--finish", "--yes")
+    assert "clear?[2J" in output
+    assert "\x1b" not in output
+
+
+def test_a_migration_reports_missing_definitions_and_a_client_that_has_returned(
+    registered: Cluster, rabbit: Side
+) -> None:
+    kind, params = MigrateVHost(), plan_migration(registered).params
+    rabbit.declare("rejected")
+    rabbit.connect()
+    cursor = {"started_at": 1, "bridges": {}, "is_finished": True}
+    with pytest.raises(StopIteration) as ended:
+        next(kind.steps(rabbit, Job(1, params, cursor, None, False)))
+    assert "exist only on RabbitMQ: queues: rejected." in kind.summary(ended.value.value)
+    [problem] = kind.verify_result(rabbit, params, ended.value.value)
+    assert "still connected to RabbitMQ" in problem
 
 
 def test_the_finish_checks_delayed_exchanges_and_static_shovels(registered: Cluster, rabbit: Side) -> None:
@@ -521,6 +549,26 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
         side.stored.current_definitions["parameters"][0]["paused"] = side is rabbit
     [problem] = links.describe_link_problems(rabbit, embedded, ["/"], to_rabbitmq=False)
     assert "still active on RabbitMQ" in problem, "its definition is paused, but it runs"
+
+
+@pytest.mark.parametrize("counts", [[9, None, None, None, 0], [None, 9, None, None, 0]])
+def test_a_failed_count_does_not_end_the_wait_for_an_upstream(
+    rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, counts: list[int | None]
+) -> None:
+    key, value = LinkKey("federation-upstream", "/", "partner"), {"uri": "amqp://partner"}
+    for side in (rabbit, embedded):
+        side.define("parameters", component=key.component, name=key.name, value=value)
+        side.health_report = Health(federation_links=(Link("/", key.name, "exchange", "running", "node1"),))
+    rabbit.shovels().put(key, value)
+    monkeypatch.setattr(FakeShovels, "set_paused", Mock())
+    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
+    monkeypatch.setattr(links, "IN_FLIGHT_PERIOD_S", 0)
+    monkeypatch.setattr(links._LinkTransfer, "_refuse_shared_queue", Mock())
+    monkeypatch.setattr(links._LinkTransfer, "_count_upstream_queues", count := Mock(side_effect=counts))
+    assert "partner: 9 waiting at the source" in list(
+        links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
+    )
+    assert count.call_count == len(counts)
 
 
 def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(

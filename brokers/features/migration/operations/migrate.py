@@ -18,21 +18,22 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.adapters.types import Queue
 from brokers.features.migration import direction
-from brokers.features.migration.bridge import Phase, VHostBridge, count_delayed_messages
+from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
-from brokers.features.migration.links import describe_link_problems, link_risks, linked_vhosts, transfer_links
-from brokers.features.migration.mirror import VHostView, read_exchanges
+from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links
+from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
-from brokers.features.migration.usage import describe_client, is_drained_by_migration, list_clients
+from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
+from brokers.features.migration.verification import describe_differences, describe_obstacles
 from brokers.features.moves import shovels as move_shovels
-from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
+from brokers.features.moves.execution import MAX_REPORTED_QUEUES
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
-from brokers.framework.operations.cluster_checks import format_names
+from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.conservation import (
     CountComparison,
     MessageTransfer,
@@ -76,12 +77,6 @@ def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
-def _read_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
-    """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
-    queues = [queue for queue in cluster.snapshot().queues if queue.vhost in vhosts and not queue.mqtt_role]
-    return cluster.recount_all(list(filter(is_drained_by_migration, queues)))
-
-
 class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration]):
     """Bridges virtual hosts until their clients have left the old side, then moves the links and the backlog."""
 
@@ -115,16 +110,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         warnings = list(warn_of_conflicts(rabbitmq, embedded, vhosts))
         if absent := self._absent_items(old, new, vhosts):
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
-        queues, clients = _read_queues(old, vhosts), list_clients(old, vhosts)
+        queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
         views, new_views = _read_views(old, vhosts), _read_views(new, vhosts)
-        if extra := [
-            name
-            for view, other in zip(new_views, views, strict=True)
-            for name in view.list_extra_queues(other)
-        ]:
-            text = _(
-                "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
-            )
+        text = _(
+            "These queues or their bindings exist only on %(new)s: %(names)s. Delete obsolete ones first."
+        )
+        pairs = zip(new_views, views, strict=True)
+        if extra := [name for view, other in pairs for name in view.list_extra_queues(other)]:
             warnings.append(text % {"new": new_row.name, "names": _format_sorted(extra)})
         values = {
             "old": old_row.name,
@@ -156,7 +148,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
         if not self.to_rabbitmq:
-            risks += link_risks(old, new_row.adapter(), vhosts)
+            risks += link_risks(old, new, vhosts)
         return Plan(
             tuple(line % values for line in lines),
             (*warnings, *self._warnings(views, clients)),
@@ -194,13 +186,14 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 "before their publishers: %s."
             ): streams,
         }
-        return (text % _format_sorted(names) for text, names in findings.items() if names)
+        for text, names in findings.items():
+            yield from format_if_any(text, names)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
         # Length limits are respected by the run, and the assessment reports differences in priorities.
         old, new = (side.adapter() for side in self._rows(params))
         targets = {queue.key: queue for queue in new.snapshot().queues}
-        sources = [queue for queue in _read_queues(old, params.vhosts) if queue.key in targets]
+        sources = [queue for queue in count_drained_queues(old, params.vhosts) if queue.key in targets]
         before = old.topology().behaviors(sources)
         for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
             emptied = replace(targets[key], messages=0, bytes=0)
@@ -291,7 +284,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for bridge in bridges
             for key, history in bridge.histories.items()
         }
-        new_row = self._rows(params)[1]
+        old_row, new_row = self._rows(params)
+        old, new = old_row.adapter(), new_row.adapter()
         rows: list[dict[str, Any]] = [
             {
                 "vhost": queue.vhost,
@@ -301,24 +295,16 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 "failure": history.failure,
                 "baseline": {} if history.was_used else history.baseline,
             }
-            for queue in _read_queues(new_row.adapter(), params.vhosts)
+            for queue in count_drained_queues(new, params.vhosts)
             if (history := histories.get(queue.key))
             and (history.backlog or history.failure or queue.messages)
         ]
         rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
-        notices = [
-            notice
-            for bridge in bridges
-            if not self.to_rabbitmq
-            for notice in describe_incomplete_copies(
-                bridge.links["old"], [name for vhost, name in histories if vhost == bridge.vhost]
-            )
-        ]
         return {
             "vhosts": params.vhosts,
             "cluster": new_row.name,
             "queues": rows[:MAX_RESULT_QUEUES],
-            "notices": notices,
+            "notices": [] if self.to_rabbitmq else list(describe_differences(old, new, params.vhosts)),
         }
 
     def halt(self, cluster: Cluster, job: Job[AnyMigration]) -> None:
@@ -335,7 +321,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         baselines = {
             (row["vhost"], row["name"]): row["baseline"] for row in result["queues"] if not row["failure"]
         }
-        queues = [queue for queue in _read_queues(new, params.vhosts) if baselines.get(queue.key)]
+        queues = [queue for queue in count_drained_queues(new, params.vhosts) if baselines.get(queue.key)]
         behaviors = new.topology().behaviors(queues)
         for queue in queues:
             baseline, behavior = baselines[queue.key], behaviors[queue.key]
@@ -351,12 +337,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             if row["failure"]:
                 values = {"queue": queue_name(row["vhost"], row["name"]), "reason": row["failure"]}
                 yield _("%(queue)s was not moved completely. %(reason)s") % values
-        names = [queue.name for queue in _read_queues(old, params.vhosts) if queue.messages != 0]
-        for vhost in params.vhosts:
-            names += [name for name, _count in count_delayed_messages(old, read_exchanges(old, vhost))]
-        if names:
-            yield _("Messages remain in %s. Run the operation again.") % format_names(names)
-        yield from describe_link_problems(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
+        yield from describe_obstacles(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
 
     def partial_result(self, cursor: Mapping[str, Any]) -> dict[str, Any]:
         return {name: cursor.get(name) for name in ("left", "links")}

@@ -104,7 +104,8 @@ class Move(MessageTransfer[AnyMove]):
     def other_problems(self, cluster: Cluster, params: AnyMove, result: Mapping[str, Any]) -> Iterable[str]:
         link = ShovelBridge.from_params(cluster, params)
         yield from describe_incomplete_moves(link, result)
-        yield from describe_incomplete_copies(link, queue_names(params))
+        queues = find_queues(link.source, link.source_vhost, queue_names(params))
+        yield from describe_incomplete_copies(link.source, queues, link.target, link.target_vhost)
 
 
 def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.Cluster:
