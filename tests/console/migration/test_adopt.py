@@ -496,6 +496,16 @@ def test_a_link_that_is_created_during_the_migration_is_copied_at_the_cutover(
     assert [row["name"] for row in embedded.stored.current_definitions["parameters"]] == ["late"]
 
 
+def test_a_risk_of_loss_that_arises_after_the_plan_delays_the_transfer_of_links(
+    registered: Cluster, rabbit: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move_shovels, "IDLE_PERIOD_S", 0)
+    job = Job(1, plan_migration(registered).params, {"started_at": 1, "bridges": {}}, None, False)
+    value = {"src-uri": "amqp://partner", "src-exchange": "news", "dest-uri": "amqp://"}
+    rabbit.define("parameters", component="shovel", name="late", value=value)
+    assert "cannot be counted: late" in next(MigrateVHost().steps(rabbit, job)).note
+
+
 def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
     rabbit: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:

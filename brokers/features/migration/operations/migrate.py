@@ -41,7 +41,7 @@ from brokers.framework.operations.conservation import (
     compare_destination_depth,
 )
 from brokers.framework.operations.parameters import Internal, Name, TransferParameters
-from brokers.framework.operations.risks import is_accepted
+from brokers.framework.operations.risks import is_accepted, risk_refusal
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -223,9 +223,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 link_note, link_state = "", cursor.get("links", "waiting")
                 if link_state == "moving" or (link_state == "waiting" and is_cutover):
                     if links is None:
-                        # A link that was created since the start would otherwise stay, and keep its queue in use.
-                        self._copy_definitions(old, new, params.vhosts, "policies", "parameters")
-                        links = transfer_links(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
+                        links = self._transfer_links(old, new, params)
                         links_until = started_at + LINK_SLICE_S
                     link_note = next(links, "")
                     link_state = "moving" if link_note else "moved"
@@ -254,6 +252,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         for bridge in bridges:
             bridge.close()
         return self._build_result(params, bridges)
+
+    def _transfer_links(self, old: Cluster, new: Cluster, params: AnyMigration) -> Iterator[str]:
+        """Yield the notes of ``transfer_links``, which also covers the links that were created since the plan."""
+        while not self.to_rabbitmq and (refusal := risk_refusal(link_risks(old, new, params.vhosts), params)):
+            yield refusal
+        self._copy_definitions(old, new, params.vhosts, "policies", "parameters")
+        yield from transfer_links(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)
 
     def _take_over(self, job: Job[AnyMigration]) -> Iterator[Step]:
         """Cancel the earlier operations on the same virtual hosts, and wait until their shovels have stopped."""
