@@ -173,8 +173,10 @@ class Queues:
         self._dirty_replicas: WorkList[QueueReplica] = WorkList(
             monotonic, lambda replica: self._vhost_of(replica.group)
         )
-        self._deferred_hellos: set[int] = set()
-        """New exclusive queues on this node that have not been announced to the peers yet."""
+        self._deferred_hellos: dict[int, set[int]] = {}
+        """New exclusive queues on this node that are not announced to all peers yet, with the peers that asked."""
+        self._due_hellos: list[int] = []
+        """The keys of ``_deferred_hellos`` at the previous tick."""
         self._awaiting_metadata: set[int] = set()
         """Queues whose leader waits for current settings, or for current bindings to route its dead letters."""
         self._held: set[int] = set()
@@ -336,8 +338,10 @@ class Queues:
         if type(message) in _LEADER_MESSAGES:
             replica = self.replicas.get(group)
             if replica is not None and (leader := replica.leader) is not None:
-                if group in self._deferred_hellos and node != self._me:
-                    self._send_hellos(group)  # The peer resends this message after the handshake.
+                announced_to = self._deferred_hellos.get(group)
+                if announced_to is not None and node != self._me and node not in announced_to:
+                    announced_to.add(node)
+                    self._send_hellos(group, [node])  # The peer resends this message after the handshake.
                 if self.has_outdated_settings(group):
                     leader.defer(node, message)
                     self.schedule_leader(replica)
@@ -408,21 +412,22 @@ class Queues:
         self.replicas[info.group] = replica
         if info.exclusive is not None:
             # No peer can have a consumer to report, so the declaration need not pay for the handshakes.
-            self._deferred_hellos.add(info.group)
+            self._deferred_hellos[info.group] = set()
         with self.fences.guard(info.group):
             self._start_leader(replica)
 
     def send_deferred_hellos(self) -> None:
-        """Announce the new exclusive queues that still exist. Called on every tick."""
-        for group in tuple(self._deferred_hellos):
-            self._send_hellos(group)
+        """Announce the new exclusive queues that have existed for a whole tick. Called on every tick."""
+        for group in self._due_hellos:
+            announced_to = self._deferred_hellos.pop(group)
+            self._send_hellos(group, [node for node in self._peers.connections if node not in announced_to])
+        self._due_hellos = list(self._deferred_hellos)
 
-    def _send_hellos(self, group: int) -> None:
-        self._deferred_hellos.remove(group)
+    def _send_hellos(self, group: int, nodes: list[int]) -> None:
         replica = self.replicas.get(group)
         if replica is not None and replica.leader is not None:
             with self.fences.guard(group):
-                for node in self._peers.connections:
+                for node in nodes:
                     replica.leader.start_handshake(node)
             self.schedule_leader(replica)
 
@@ -587,7 +592,8 @@ class Queues:
         if payloads:
             self._suspended.add(replica.group)  # The leader starts when those entries are applied.
             return
-        peers = () if replica.group in self._deferred_hellos else self._peers.connections
+        announced_to = self._deferred_hellos.get(replica.group)
+        peers = [node for node in self._peers.connections if announced_to is None or node in announced_to]
         leader = replica.become_leader(leader_type, replica.term, [self._me, *peers], settings)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.publishes.is_held = partial(self.is_held, replica.group)
