@@ -44,6 +44,8 @@ MAX_UNDECIDED_S: Final = 4.0
 """
 MAX_EFFECT_DELAY_S: Final = MAX_TRANSIT_S + MAX_UNDECIDED_S + LEASE_S
 """Seconds after which a metadata command that was sent is either applied or dropped on every node with a lease."""
+MAX_TRACKED_SUBJECTS: Final = 1024
+"""Maximum number of queues and exchanges for which the index of the latest route addition is known."""
 
 
 class FrameType(IntEnum):
@@ -150,6 +152,10 @@ class TopologyLease:
         self._barrier_count = 0
         self._completed_index = 0
         self._last_route_addition_index = 0
+        self._addition_indexes: dict[tuple[str, str], int] = {}
+        """The index of the latest route addition for each subject, by vhost and name."""
+        self._untracked_addition_index = 0
+        """The latest index that may have added a route to any subject."""
         self._next_barrier_waiters: list[Callable[[], None]] = []
         self._reports: dict[int, tuple[int, dict[int, float]]] = {}
         """The index and lease expiries of each peer's highest ``APPLIED``, which can precede the barrier."""
@@ -359,9 +365,17 @@ class TopologyLease:
 
     # -- Barriers -------------------------------------------------------------------------------------
 
-    def record_route_addition(self) -> None:
-        """Record that the entry being applied may add a routing destination, such as a queue or a binding."""
+    def record_route_addition(self, subject: tuple[str, str] | None = None) -> None:
+        """Record that the entry being applied may add a routing destination, such as a queue or a binding.
+
+        ``subject`` is the vhost and name of the only queue or exchange concerned (see ``metadata.redeclarations``).
+        """
         self._last_route_addition_index = self._applied
+        if subject is not None and len(self._addition_indexes) < MAX_TRACKED_SUBJECTS:
+            self._addition_indexes[subject] = self._applied
+        else:
+            self._untracked_addition_index = self._applied
+            self._addition_indexes.clear()
 
     def await_barrier(self, done: Callable[[], None], *, is_own_command: bool = False) -> None:
         """Call ``done``, possibly at once, when all nodes with a lease have caught up with this node's metadata.
@@ -371,12 +385,15 @@ class TopologyLease:
         """
         self._await_index(self._applied, done, expects_reports=is_own_command)
 
-    def await_route_additions(self, done: Callable[[], None]) -> None:
-        """Call ``done`` when every node with a lease knows the most recently added queue or binding.
+    def await_route_additions(self, done: Callable[[], None], subject: tuple[str, str] | None = None) -> None:
+        """Call ``done`` when every node with a lease knows all added routes, or only those of ``subject``.
 
         Use this before reporting that a queue or binding already exists: its creator may still be waiting.
         """
-        self._await_index(self._last_route_addition_index, done)
+        if subject is None:
+            self._await_index(self._last_route_addition_index, done)
+        else:
+            self._await_index(self._addition_indexes.get(subject, self._untracked_addition_index), done)
 
     def _await_index(self, index: int, done: Callable[[], None], *, expects_reports: bool = False) -> None:
         if index <= self._completed_index:

@@ -9,7 +9,13 @@ from itertools import combinations, permutations
 
 import pytest
 
-from brokers.embedded.engine.core.lease import LEASE_S, MAX_UNDECIDED_S, LogStatus, TopologyLease
+from brokers.embedded.engine.core.lease import (
+    LEASE_S,
+    MAX_TRACKED_SUBJECTS,
+    MAX_UNDECIDED_S,
+    LogStatus,
+    TopologyLease,
+)
 
 TICK_S = 0.02
 
@@ -184,6 +190,21 @@ def test_an_existing_binding_is_not_reported_before_it_is_barrier_complete() -> 
     network.leases[2].await_route_additions(lambda: holders.append(network.holders))
     network.run(2 * LEASE_S)
     assert holders == [{1, 2}]
+
+
+@pytest.mark.parametrize("other_count", [0, 1, MAX_TRACKED_SUBJECTS])
+def test_an_addition_delays_only_its_subject_until_too_many_are_tracked(other_count: int) -> None:
+    network = Network()
+    network.apply(1, 1, 2)
+    lease, answered = network.leases[2], list[str]()
+    for name in ("new", *map(str, range(other_count))):
+        lease.record_route_addition(("/", name))
+    for name in ("new", "old"):
+        lease.await_route_additions(partial(answered.append, name), ("/", name))
+    assert answered == (["old"] if other_count < MAX_TRACKED_SUBJECTS else [])
+    network.apply(1, 3)
+    network.deliver()
+    assert sorted(answered) == ["new", "old"]
 
 
 def test_no_lease_is_held_while_a_command_stays_undecided() -> None:

@@ -40,7 +40,8 @@ def check_queue_equivalent(
     checker.field("durable", queue.durable, durable)
     checker.field("auto_delete", queue.auto_delete, auto_delete)
     for key in QUEUE_ARGUMENTS:
-        checker.argument(key, queue.arguments, arguments)
+        if key in arguments or key in queue.arguments:
+            checker.argument(key, queue.arguments, arguments)
 
 
 def check_exchange_equivalent(

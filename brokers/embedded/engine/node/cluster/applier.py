@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from brokers.embedded.engine.core.metadata import commands, events
+from brokers.embedded.engine.core.metadata.redeclarations import get_added_subject
 from brokers.embedded.engine.core.metadata.topology import NodeInfo
 from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry, Snapshot
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
@@ -86,6 +87,7 @@ class Applier:
             self._queues.on_installed(snapshot)
             return
         self._lease.applying(snapshot.index)
+        self._lease.record_route_addition()  # The events omit routes that were removed and added again.
         for event in self._metadata.restore(snapshot.state) if snapshot.state else ():
             if isinstance(event, events.QueueDeleted):
                 self._broker.topology.close_owner(
@@ -102,7 +104,7 @@ class Applier:
         self._broker.topology_changed(event)
         self._guard.on_event(event)
         if not isinstance(event, events.QueueDeleted | events.QueueChanged | events.NodeChanged):
-            self._lease.record_route_addition()
+            self._lease.record_route_addition(get_added_subject(event))
         if isinstance(event, events.QueueCreated):
             with self._queues.fences.guard(event.info.group):
                 self._lifecycle.queue_created(event.info)

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from brokers.embedded.engine.core.lease import MAX_TRANSIT_S, LogStatus
-from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.core.metadata.commands import UnknownCommand, decode_proposal
+from brokers.embedded.engine.core.metadata.redeclarations import Subject, may_remove
+from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, UnreadableRecord
 from brokers.embedded.engine.node.cluster.peers import COMMAND
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.layers import ClusterComponents
 
 CLOCK_BYTES = 8
 """Size in bytes of the timestamp at the start of a ``COMMAND`` frame."""
+MAX_INSPECTED_ENTRIES = 16
+MAX_INSPECTED_BYTES = 8 << 10
+"""If more of the metadata log is not applied yet, waiting for it is cheaper than inspecting it."""
+
+_decode_cached = lru_cache(MAX_INSPECTED_ENTRIES)(decode_proposal)
 
 
 class MetadataForwarder:
@@ -46,3 +55,24 @@ def metadata_log_status(replication: Replication) -> LogStatus:
     status = replication.multi.status(METADATA_GROUP)
     is_led = status.leader and status.last_term == status.term
     return LogStatus(status.membership.voters, status.last, status.term if is_led else 0)
+
+
+def has_pending_removal(replication: Replication, subject: Subject) -> bool:
+    """Return whether an unapplied entry of the metadata log may remove ``subject`` or a binding to it."""
+    status = replication.multi.status(METADATA_GROUP)
+    applied = replication.last_applied(METADATA_GROUP)
+    if applied >= status.last:
+        return False
+    if status.last - applied > MAX_INSPECTED_ENTRIES:
+        return True
+    try:
+        entries = replication.log.read(METADATA_GROUP, applied + 1, status.last, MAX_INSPECTED_BYTES)
+        payloads = [entry.payload for entry in entries if entry.kind == KIND_DATA]
+        return (
+            # The stored log can lag behind Raft's. If their last entries match, all do (Raft paper, section 5.3).
+            (entries[-1].index, entries[-1].term) != (status.last, status.last_term)
+            or sum(map(len, payloads)) > MAX_INSPECTED_BYTES
+            or any(may_remove(_decode_cached(payload).command, subject) for payload in payloads)
+        )
+    except (LookupError, UnreadableRecord, UnknownCommand):
+        return True  # The entry is not stored yet, or applying it will report the error.

@@ -98,6 +98,7 @@ class Request:
         "on_end",
         "owner",
         "started_at",
+        "subject",
         "user",
     )
 
@@ -111,6 +112,8 @@ class Request:
         self.owner = owner
         self.user = ""
         """The user to whom the event exchange attributes the request's changes."""
+        self.subject: tuple[str, str] | None = None
+        """The vhost and name of the queue or exchange that the request declares or binds, if it exists."""
         self.is_nowait = is_nowait
         self.started_at = now
         self.deadline = inf
