@@ -5,15 +5,12 @@ from __future__ import annotations
 import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
 from brokers.embedded.engine.core.metadata import commands, events
 from brokers.embedded.engine.core.metadata.redeclarations import Subject, get_added_subject, may_remove
 from brokers.embedded.engine.core.metadata.topology import Binding, Exchange, QueueInfo, ResourceKind
-from brokers.embedded.engine.core.queue_protocol.queue_commands import PREPARE_TTL_MS
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster import metadata_forwarder
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.listeners import topology_requests
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
 
 __all__ = ["run"]
@@ -59,42 +56,6 @@ def test_a_reconnect_appends_no_entry(run: Run) -> None:
         assert [multi.status(group).last for group in multi.groups] == before
 
     run(scenario)
-
-
-@pytest.mark.parametrize(
-    ("earlier", "bind", "ttl_ns", "asks_leader"),
-    [
-        ([DECLARE_QUEUE], BIND_QUEUE, 1 << 62, False),
-        ([DECLARE_QUEUE], BIND_QUEUE, 0, True),
-        ([DECLARE_QUEUE], m.QueueBind("q", "x", "new"), 1 << 62, True),
-        ([m.QueueDeclare("other"), m.QueueDeclare("other")], BIND_QUEUE, 1 << 62, True),
-        ([], BIND_QUEUE, 1 << 62, True),
-    ],
-)
-def test_only_an_existing_binding_reuses_the_leaders_recent_answer(
-    run: Run,
-    monkeypatch: pytest.MonkeyPatch,
-    earlier: list[m.Method],
-    bind: m.QueueBind,
-    ttl_ns: int,
-    asks_leader: bool,
-) -> None:
-    monkeypatch.setattr(topology_requests, "OPEN_CONFIRMATION_TTL_NS", ttl_ns)
-
-    async def scenario(broker: Broker) -> None:
-        client = await declare_topology(broker)
-        await client.call(*earlier)
-        client.send(bind)
-        assert any(proxy.requests.pending for proxy in broker.node.queues.proxies.values()) == asks_leader
-        await client.expect(m.QueueBindOk)
-        await client.call(m.ChannelClose())
-        assert len(broker.node.broker.topology._open_queues) == 1  # The first client's channel.
-
-    run(scenario)
-
-
-def test_the_leaders_answer_expires_before_a_later_deletion_can_time_out() -> None:
-    assert topology_requests.OPEN_CONFIRMATION_TTL_NS / 1e9 < MAX_EFFECT_DELAY_S - PREPARE_TTL_MS / 1000
 
 
 @pytest.mark.parametrize(

@@ -310,7 +310,6 @@ class NodeBroker:
         else:
             release()
         self.requests.abandon(channel)
-        self.topology.forget_channel(channel)
         self._replies.forget(channel)
         self.router.forget_channel(channel)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -30,7 +30,6 @@ from brokers.embedded.engine.core.metadata.redeclarations import find_subject
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
-from brokers.embedded.engine.node.clocks import boot_time_ns
 from brokers.embedded.engine.node.cluster.lost_nodes import depends_on_absent_node
 from brokers.embedded.engine.node.cluster.metadata_forwarder import has_pending_removal
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService, PendingCommand
@@ -61,12 +60,6 @@ That node commits the deletion anyway to answer its client, and it knows the use
 """
 COUNT_TIMEOUT_S = 3.0
 """The time that a declaration or binding waits for an election before it is answered from the metadata."""
-OPEN_CONFIRMATION_TTL_NS = 500_000_000
-"""The time for which a leader's message count shows the same channel that a queue is not being deleted.
-
-A deletion that closes the queue after that count is not reported as an unknown outcome for at least another
-``MAX_EFFECT_DELAY_S`` minus ``PREPARE_TTL_MS``, so this time must be shorter.
-"""
 
 _log = logging.getLogger(__name__)
 
@@ -110,8 +103,6 @@ class TopologyRequests:
         self._is_event_exchange_enabled = env.MQ_EVENT_EXCHANGE
         self._owners: dict[str, ClientConnection] = {}
         """Connections that may own exclusive queues, by ID."""
-        self._open_queues: dict[Hashable, tuple[int, int]] = {}
-        """The Raft group of the queue that each channel has counted last, and when (``boot_time_ns``) it asked."""
 
     def call(self, channel: ClientChannel, method: m.Method, done: ReplyCallback) -> None:
         if isinstance(method, m.QueueDeclare) and method.queue.startswith(DIRECT_REPLY_TO):
@@ -187,9 +178,6 @@ class TopologyRequests:
             request = self.cleanups.begin(connection)
             # Not withdrawn on a timeout: the queues must be deleted whenever that becomes possible.
             self._submit(commands.DeleteQueuesOfConnection(connection_id), request.finish)
-
-    def forget_channel(self, channel: ClientChannel) -> None:
-        self._open_queues.pop(channel, None)
 
     def close_owner(self, queue: QueueInfo) -> None:
         """Close the connection that owns an exclusive queue which the cluster deleted while this node was away."""
@@ -279,27 +267,20 @@ class TopologyRequests:
                 request.wait_for(self._cluster)
                 self._requests.defer(request, self._log_applied_condition(), catch_up)
             else:
-                self._execute(request, self._if_queue_is_open(request, context, method, decision), retry)
+                self._execute(request, self._if_queue_is_open(context, method, decision), retry)
             return
         request.wait_for(self._cluster.awaiting_topology())
         self._requests.defer(request, can_decide, retry)
 
-    def _if_queue_is_open(
-        self, request: Request, context: Context, method: m.Method, decision: Decision
-    ) -> Decision:
+    def _if_queue_is_open(self, context: Context, method: m.Method, decision: Decision) -> Decision:
         """Make ``queue.bind`` wait until the queue's leader confirms that the queue is not being deleted.
 
         A delete with an unknown outcome may be in progress, and would later remove the new binding with the queue.
-        Clients repeat existing bindings whenever they connect, so those are answered even without a leader, and
-        at once if the leader has just answered the channel's declaration of the queue.
+        Clients repeat existing bindings whenever they connect, so those are answered even without a leader.
         """
         if not isinstance(method, m.QueueBind) or isinstance(decision, AmqpError):
             return decision
         info = self._metadata.state.queue(context.vhost, resolve_queue_name(context, method.queue))
-        if not isinstance(decision, Commit):
-            group, asked_at = self._open_queues.get(request.owner, (METADATA_GROUP, 0))
-            if group == info.group and boot_time_ns() - asked_at < OPEN_CONFIRMATION_TTL_NS:
-                return decision
         is_fenced = self._queues.fences.is_unavailable(info, self._live_nodes())
         needs_leader = isinstance(decision, Commit) and not is_fenced
         return QueueRequest(info, "count", lambda messages, consumers: decision, required=needs_leader)
@@ -362,8 +343,6 @@ class TopologyRequests:
         info = query.info
         proxy = self._queues.proxy(info)
         replica = self._queues.replicas.get(info.group)
-        self._open_queues.pop(request.owner, None)
-        asked_at = boot_time_ns()
 
         def is_optional() -> bool:
             # A queue that is being deleted must not be reported as declared.
@@ -395,8 +374,6 @@ class TopologyRequests:
             else:
                 if query.action != "count":
                     request.mark_state_changed()
-                elif request.owner is not None and not request.is_nowait:  # That can outlive its channel.
-                    self._open_queues[request.owner] = info.group, asked_at
                 if query.action == "purge" and messages:
                     _log.info(
                         "%s purged %d messages from queue '%s' in vhost '%s'",
