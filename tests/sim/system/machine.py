@@ -191,7 +191,7 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         "management.node_stats": {
             "machine_boot_id": lambda: 1,
             "resident_bytes": lambda: 50 << 20,
-            "os": SimpleNamespace(listdir=lambda folder: [], getpid=lambda: 1),
+            "os": SimpleNamespace(stat=lambda folder: SimpleNamespace(st_size=1), getpid=lambda: 1),
         },
     }
 

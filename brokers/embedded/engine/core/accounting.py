@@ -119,6 +119,9 @@ class VhostUsage:
             self._groups[group_kind] = OwnerGroup(group_kind)
         return self._groups[group_kind]
 
+    def count_owners(self) -> int:
+        return sum([len(group.owners) for group in self._groups.values()])
+
     def list_owners(self) -> list[Owner]:
         return [owner for group in self._groups.values() for owner in group.owners]
 

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
+from math import ceil
 from typing import Any
 
 from brokers.embedded.engine.control import api, rows
@@ -23,10 +24,11 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.node_stats import Statistics
 from brokers.embedded.engine.management.peer_reports import Reports
-from brokers.embedded.engine.management.queue_stats import QueueRows, leaderless_row
+from brokers.embedded.engine.management.queue_stats import ROWS_PER_STEP, QueueRows, leaderless_row
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
+from brokers.embedded.engine.node.scheduler import Sweep
 
 
 class TimeBudget:
@@ -71,8 +73,13 @@ With thousands of busy queues, statistics are delayed instead of messages.
 """
 MAX_QUEUES_PER_PASS = 500
 """Maximum number of queues checked for changes per refresh. If more remain, the next refresh starts early."""
-FULL_SCAN_PASSES = 20
-"""Every queue is checked for changes once in this many refreshes, even if no change was reported."""
+FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS = 20, 25
+"""Queues without a reported change are checked at most once in 20 refreshes, and 25 in each refresh."""
+MAX_MEASUREMENTS_PER_PASS = 600
+"""Maximum number of histograms that one refresh passes on. The others keep collecting values."""
+MEASUREMENTS_PER_STEP = 60
+STEP_PAUSE_S = 0.005
+"""A refresh of many queues runs in steps of about 2 ms, because a confirm can wait for a step on each node."""
 JOIN_TIMEOUT_S = 60.0
 """A new node is shown as joining for at most this long."""
 
@@ -113,7 +120,8 @@ class ClusterRows(Component):
         self._compare_timer: asyncio.TimerHandle | None = None
         self._quick_refresh_timer: asyncio.TimerHandle | None = None
         self._quick_refreshed_at = 0.0
-        self._comparison_count = 0
+        self._sweep = Sweep(FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS)
+        self._fenced: set[int] = set()
         self._live_nodes: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
         self._metadata_status: api.MetadataStatus = {}
@@ -128,22 +136,37 @@ class ClusterRows(Component):
         """Refresh the view periodically until canceled."""
         self._is_running = True
         while True:
-            with self.budget.work():
-                self.refresh()
+            await self._refresh_in_steps()
             has_backlog = self._queue_rows.has_backlog or len(self._dirty_groups) > MAX_QUEUES_PER_PASS
             interval_s = BACKLOG_INTERVAL_S if has_backlog else REFRESH_INTERVAL_S
             await asyncio.sleep(max(interval_s, self.budget.free_at - self._scheduler.now()))
 
     def refresh(self, required: Collection[int] = ()) -> None:
         """Recompute this node's statistics, including the ``required`` queues, and send changes to peers."""
+        self._reports.send_measurements(self._local.me.id, MAX_MEASUREMENTS_PER_PASS)
+        self._refresh_node({*required, *self._queue_rows.find_due()}, required)
+
+    async def _refresh_in_steps(self) -> None:
+        histogram_count = min(len(self._queues.measurements), MAX_MEASUREMENTS_PER_PASS)
+        with self.budget.work():
+            self._reports.send_measurements(self._local.me.id, MEASUREMENTS_PER_STEP)
+            due = self._queue_rows.find_due()
+            self._refresh_node(due[:ROWS_PER_STEP])
+        for step in range(1, ceil(max(len(due) / ROWS_PER_STEP, histogram_count / MEASUREMENTS_PER_STEP))):
+            await asyncio.sleep(STEP_PAUSE_S)
+            with self.budget.work():
+                self._reports.send_measurements(self._local.me.id, MEASUREMENTS_PER_STEP)
+                self._refresh_rows(due[step * ROWS_PER_STEP : (step + 1) * ROWS_PER_STEP])
+
+    def _refresh_node(self, groups: Iterable[int], required: Collection[int] = ()) -> None:
         watched = [self._peer_has_watchers.get(node, False) for node in self._directory.live_nodes()]
         self._is_watched = self._watchers > 0 or any(watched)
-        self._reports.send_measurements(self._local.me.id)
-        changed, gone = self._queue_rows.refresh(required)
+        changed, gone = self._queue_rows.build_rows(groups)
+        self._statistics.count_replicas(self._queues.changed_groups)
         self._node_reports[self._local.me.id] = self._statistics.node_row() | {
             "histograms": self._queue_rows.node_histograms()
         }
-        self._clients[self._local.me.id] = self._statistics.clients()
+        self._clients[self._local.me.id] = self._broker.counters.clients()
         self._send_report(changed)
         self._record_rows(changed)
         self._dirty_groups.update(gone)
@@ -176,11 +199,14 @@ class ClusterRows(Component):
         self._quick_refresh_timer = None
         self._quick_refreshed_at = self._scheduler.now()
         with self.budget.work():
-            changed, gone = self._queue_rows.refresh_recent()
-            if changed:
-                self._send_report(changed)
-            self._record_rows(changed)
-            self._dirty_groups.update(gone)
+            self._refresh_rows(self._queue_rows.find_recent())
+
+    def _refresh_rows(self, groups: list[int]) -> None:
+        changed, gone = self._queue_rows.build_rows(groups)
+        if changed:
+            self._send_report(changed)
+        self._record_rows(changed)
+        self._dirty_groups.update(gone)
         self._schedule_change_detection()
 
     def _record_rows(self, rows: Iterable[Row]) -> None:
@@ -259,7 +285,6 @@ class ClusterRows(Component):
 
     def _detect_changes(self, required: Collection[int]) -> None:
         self.version += 1
-        self._comparison_count += 1
         live = set(self._directory.live_nodes())
         nodes = {n: self._add_join_status(n, self._node_row(n, n in live)) for n in self._known_nodes()}
         has_changed = bool(self._store_changed_rows(self._nodes, nodes))
@@ -287,16 +312,15 @@ class ClusterRows(Component):
         by_group = self._metadata.state.by_group
         queues = self._queues
         dirty = self._dirty_groups
-        dirty |= queues.changed_groups | queues.fences.groups
+        previously_fenced, self._fenced = self._fenced, queues.fences.groups
+        dirty |= queues.changed_groups | previously_fenced | self._fenced
         queues.changed_groups.clear()
         if live != self._live_nodes:
             self._live_nodes = live
             dirty.update(by_group, self._listed_queues)
         else:
-            slot = self._comparison_count % FULL_SCAN_PASSES
-            dirty.update(group for group in by_group if group % FULL_SCAN_PASSES == slot)
             # A leader can report a queue that this node never learns of, if a snapshot skips its whole lifetime.
-            dirty.update(group for group in self._reported if group % FULL_SCAN_PASSES == slot)
+            dirty.update(self._sweep.take(by_group, self._reported))
         return self._update_queues(self._take_dirty_groups(required), live)
 
     def _update_queues(self, groups: Collection[int], live: set[int]) -> bool:
@@ -461,7 +485,7 @@ class ClusterRows(Component):
 
     def refresh_queue(self, group: int) -> None:
         """Recompute the statistics of one queue that this node leads, and send a change to peers and watchers."""
-        changed = self._queue_rows.refresh_one(group)
+        changed, _ = self._queue_rows.build_rows([group])
         if changed and self._is_running:
             self._send_report(changed)
         self._record_rows(changed)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import time
-from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -38,6 +37,8 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.repairs import Repairs
 
 MAX_LISTED_OWNERS, MAX_LISTED_RESTRICTIONS = 5, 20
+OWNERS_PER_REPORT = 1000
+"""With N times this many owners of memory and disk space, only every Nth report searches for the largest."""
 FILE_COUNT_INTERVAL_S = 10.0
 """Interval between counts of the open files, which are slow with many clients."""
 
@@ -61,7 +62,8 @@ class UsageMeter(Component):
             self._sampled_at, self._cpu_time = now, cpu_time
         if now - self._files_counted_at >= FILE_COUNT_INTERVAL_S:
             self._files_counted_at = now
-            self._files = len(os.listdir("/proc/self/fd"))
+            # Since Linux 6.2, the size of this directory is the number of its entries.
+            self._files = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
         alarms = self._alarms
         return {
             "memory_limit": alarms.memory_limit,
@@ -143,22 +145,35 @@ class Statistics(Component):
         self._join_secret = join_secret
         self._boot_id = str(machine_boot_id() or "")
         self._disk = self._replication.log.disk_name()
+        self._replicated_groups: set[int] = set()
+        """The applications' replicated queues that have a replica on this node. It leads the ``_led_groups``."""
+        self._led_groups: set[int] = set()
+        self._largest_owners: list[tuple[Any, ...]] = []
+        self._skipped_searches = 0
+
+    def count_replicas(self, groups: Iterable[int]) -> None:
+        """Update the numbers of replicas and leaders after the queues ``groups`` have changed."""
+        for group in groups:
+            replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)
+            self._replicated_groups.discard(group)
+            self._led_groups.discard(group)
+            if replica is None or info is None or not info.replicas:
+                continue
+            if info.type != DELAY_QUEUE and info.vhost != CONSOLE_VHOST:
+                self._replicated_groups.add(group)
+                if replica.leader is not None:
+                    self._led_groups.add(group)
 
     def node_row(self) -> Row:
         """Return this node's statistics, plus its clock and disk latency for comparison with its peers."""
         log = self._replication.log
         stats = log.stats()
         by_group = self._metadata.state.by_group
-        replicas = [
-            replica
-            for group, replica in self._queues.replicas.items()
-            if group in by_group and by_group[group].replicas and by_group[group].type != DELAY_QUEUE
-            if by_group[group].vhost != CONSOLE_VHOST
-        ]
-        transient_count = len(self._metadata.state.transient_queues_on(self._local.me.id))
-        clients = [connection for connection in self._broker.connections if connection.vhost != CONSOLE_VHOST]
-        channels = [channel for connection in clients for channel in connection.channels.values()]
+        transient_count = self._metadata.state.count_transient_queues(self._local.me.id)
+        clients = self._broker.counters.open_totals()
+        console = self._broker.registry.by_vhost.get(CONSOLE_VHOST, ())
         shares = self._broker.shares
+        memory_owners, disk_owners = self._find_largest_owners(shares.memory, shares.disk)
         certificate_days = (
             None
             if self._listener_config.tls is None
@@ -178,8 +193,8 @@ class Statistics(Component):
             boot_id=self._boot_id,
             disk=self._disk,
             uptime=round(self._scheduler.now() - self._local.started),
-            leaders=sum(1 for replica in replicas if replica.leader is not None) + transient_count,
-            replicas=len(replicas) + transient_count,
+            leaders=len(self._led_groups) + transient_count,
+            replicas=len(self._replicated_groups) + transient_count,
             connections=len(self._sockets.by_connection) - self._broker.console_connections,
             memory=resident_bytes(),
             disk_used=stats.bytes,
@@ -207,9 +222,9 @@ class Statistics(Component):
                 for peer, connection in self._peers.connections.items()
                 if connection.via
             },
-            channels=len(channels),
-            consumers=sum(len(channel.consumers) for channel in channels),
-            publishers=sum(channel.published > 0 for channel in channels),
+            channels=clients["open_channels"] - sum(len(connection.channels) for connection in console),
+            consumers=clients["consumers"],
+            publishers=clients["publishers"],
             unroutable_rate=self._broker.traffic.unroutable_rate,
             unroutable_exchanges=tuple(
                 _exchange_label(*key) for key in self._broker.traffic.unroutable_exchanges
@@ -218,8 +233,8 @@ class Statistics(Component):
             session_takeovers=self._broker.counters.session_takeovers.report(self._scheduler.now()),
             totals=self._totals(stats.syncs),
             queue_totals=self._broker.counters.queue_totals(),
-            memory_owners=_list_largest_owners(shares.memory, self._metadata.state.by_group),
-            disk_owners=_list_largest_owners(shares.disk, self._metadata.state.by_group),
+            memory_owners=memory_owners,
+            disk_owners=disk_owners,
             memory_by_vhost={
                 name: usage.size
                 for name, usage in shares.memory.vhosts.items()
@@ -233,10 +248,18 @@ class Statistics(Component):
         )
         return {**row, "clock": time.time(), "disk_waits": self._disks.local_latency}
 
+    def _find_largest_owners(self, *accounts: ResourceAccount) -> list[tuple[Any, ...]]:
+        self._skipped_searches += 1
+        owner_count = sum(usage.count_owners() for account in accounts for usage in account.vhosts.values())
+        if self._skipped_searches * OWNERS_PER_REPORT >= owner_count or not self._largest_owners:
+            by_group, self._skipped_searches = self._metadata.state.by_group, 0
+            self._largest_owners = [_list_largest_owners(account, by_group) for account in accounts]
+        return self._largest_owners
+
     def _totals(self, syncs: int) -> dict[str, int]:
         broker = self._broker
         return {
-            **broker.counters.connection_totals(broker.connections),
+            **broker.counters.connection_totals(),
             "logins": broker.logins.succeeded + (broker.token_logins.succeeded if broker.token_logins else 0),
             "logins_failed": broker.logins.failed
             + (broker.token_logins.failed if broker.token_logins else 0),
@@ -275,18 +298,6 @@ class Statistics(Component):
 
     def _is_drain_pending(self) -> bool:
         return self._draining.is_requested and not self._draining.progress(self._local.me.id, 0).done
-
-    def clients(self) -> dict[str, dict[str, int]]:
-        """Count this node's connections by vhost and by user, and its channels by user."""
-        vhosts: Counter[str] = Counter()
-        users: Counter[str] = Counter()
-        channels: Counter[str] = Counter()
-        for connection in self._broker.connections:
-            if connection.vhost:
-                vhosts[connection.vhost] += 1
-                users[connection.user] += 1
-                channels[connection.user] += len(connection.channels)
-        return {"vhosts": vhosts, "users": users, "user_channels": channels}
 
 
 def _list_largest_owners(account: ResourceAccount, queues: Mapping[int, QueueInfo]) -> tuple[Any, ...]:

@@ -153,7 +153,7 @@ class OverviewApi(ManagementApi):
             return rates.measure(counts, now, min_interval_s)
 
         open_connections = self._broker.connections
-        totals = counters.connection_totals(open_connections)
+        totals = counters.connection_totals()
         churn = measure(None, {name: totals[name] for name in _CHURN_COUNTERS})
         by_vhost: defaultdict[str, list[Connection]] = defaultdict(list)
         for connection in open_connections:

@@ -46,11 +46,11 @@ class Reports:
         self._synced_connections = connections
         peers.flush()
 
-    def send_measurements(self, me: int) -> None:
-        """Pass the latencies that the node ``me`` has measured for its clients on to the queues' leaders."""
+    def send_measurements(self, me: int, limit: int) -> None:
+        """Pass up to ``limit`` histograms that the node ``me`` has measured on to the queues' leaders."""
         peers = self._peers
         by_leader = self._rows.take_measurements(
-            lambda peer: peer in peers.connections and not peers.is_backlogged(peer, JSON)
+            lambda peer: peer in peers.connections and not peers.is_backlogged(peer, JSON), limit
         )
         self._rows.add_measurements(by_leader.pop(me, ()))
         for peer, measurements in by_leader.items():

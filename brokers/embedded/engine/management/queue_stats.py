@@ -1,8 +1,8 @@
 """Builds the statistics (one control API row per queue) of the queues that this node leads.
 
 Thousands of idle queues must cost almost nothing, and building rows must never stall the node. Queues that have
-just changed are refreshed almost immediately (``refresh_recent``). All queues that may have changed are refreshed
-twice a second (``refresh``), and idle queues only occasionally. One refresh builds at most 100 rows.
+just changed are refreshed almost immediately (``find_recent``). All queues that may have changed are refreshed
+twice a second (``find_due``), and only a few idle queues. One refresh builds at most 100 rows.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict
 from itertools import islice
 from operator import itemgetter
@@ -50,6 +50,7 @@ from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComp
 from brokers.embedded.engine.node.listeners.counters import QueueCounts, Rates, RecentLosses, queue_counts
 from brokers.embedded.engine.node.queues.fences import QueueFaultGuard
 from brokers.embedded.engine.node.queues.replicas import DurableReplica, QueueReplica
+from brokers.embedded.engine.node.scheduler import Sweep
 
 MAX_LOG_SAMPLES = 256
 AGE_RESOLUTIONS = ((1.0, 0.1), (5.0, 1.0), (60.0, 5.0), (600.0, 60.0), (3600.0, 300.0), (86_400.0, 600.0))
@@ -105,15 +106,16 @@ def round_age(seconds: float) -> float:
 
 _log = logging.getLogger(__name__)
 
-IDLE_REFRESH_PASSES = 40
-"""The statistics of an idle queue are rebuilt once in this many refreshes."""
+IDLE_REFRESH_PASSES, IDLE_ROWS_PER_PASS = 40, 3
+"""The statistics of an idle queue are rebuilt at most once in 40 refreshes, and 3 in each refresh."""
+DECAY_INTERVAL_S = 20.0
+"""The refresh interval of an idle queue whose percentiles or circuit breaker depend on a time window."""
 MAX_ROWS_PER_PASS = 100
 """Maximum number of queues per refresh. Those with the oldest statistics go first."""
-MAX_ROWS_PER_QUICK_PASS = 32
+ROWS_PER_STEP = 10
+"""Maximum number of rows that a quick refresh, or one step of a periodic refresh, builds."""
 MIN_REFRESH_INTERVAL_S, MIN_QUICK_REFRESH_INTERVAL_S = 0.4, 0.05
-"""Minimum time between two rebuilds of a queue's statistics, in ``refresh`` and in ``refresh_recent``."""
-MAX_MEASUREMENTS_PER_PASS = 600
-"""Maximum number of histograms that one refresh passes on. The others keep collecting values."""
+"""Minimum time between two rebuilds of a queue's statistics, in ``find_due`` and in ``find_recent``."""
 MAX_MEASURING_S = 0.01
 """After this much of a refresh, the sizes of unmeasured messages are no longer read from the log."""
 UTILIZATION_WEIGHT = 0.2
@@ -191,26 +193,29 @@ class QueueRows(Component):
         """
         self._failed: set[int] = set()
         """The queues whose row could not be built. The error is logged only once."""
-        self._refresh_count = 0
-        self._live: list[int] = []
+        self._sweep = Sweep(IDLE_REFRESH_PASSES, IDLE_ROWS_PER_PASS)
+        self._live: list[tuple[int, bool]] = []
+        self._fenced: set[int] = set()
         self.has_backlog = False
         """True if the last refresh could not handle all queues that were due."""
         self._histogram_totals: Row = {}
 
     def node_histograms(self) -> Row:
         """Return the ``histograms`` of this node's row."""
-        sizes = self._broker.counters.collect_body_sizes(self._broker.connections)
+        sizes = self._broker.counters.body_sizes()
         received = add_to_totals({}, "message_size", sizes.items())["message_size"]
         return {**self._histogram_totals, "received_size": received}
 
-    def take_measurements(self, can_send_to: Callable[[int], bool]) -> dict[int, list[Measurement]]:
+    def take_measurements(
+        self, can_send_to: Callable[[int], bool], limit: int
+    ) -> dict[int, list[Measurement]]:
         """Remove the oldest of this node's measurements, and return them by the node that leads their queue.
 
         Those of a queue without a reachable leader stay, because the latencies around a failover matter most.
         """
         pending = self._queues.measurements
         by_leader: dict[int, list[Measurement]] = defaultdict(list)
-        for group, measure in list(islice(pending, MAX_MEASUREMENTS_PER_PASS)):
+        for group, measure in list(islice(pending, limit)):
             histogram = pending.pop((group, measure))
             proxy, me = self._queues.proxies.get(group), self._local.me.id
             leader = (
@@ -236,41 +241,27 @@ class QueueRows(Component):
         """Return the cached statistics of each queue, by Raft group ID."""
         return {group: stats.row for group, stats in self._stats.items() if stats.row}
 
-    def refresh(self, required: Collection[int] = ()) -> tuple[list[Row], list[int]]:
-        """Rebuild the statistics of the queues that may have changed, always including those in ``required``.
-
-        Return the statistics that changed, and the Raft group IDs of the queues that this node no longer leads.
-        """
-        self._refresh_count += 1
-        dirty = self._queues.stale_stats
-        live = self._directory.live_nodes()
+    def find_due(self) -> list[int]:
+        """Return the queues whose statistics may have changed."""
+        dirty, multi = self._queues.stale_stats, self._replication.multi
+        live = [(node, multi.is_peer_alive(node)) for node in self._directory.live_nodes()]
         if live != self._live:
             self._live = live
             dirty.update(self._stats)
-        slot = self._refresh_count % IDLE_REFRESH_PASSES
-        idle = (group for group in self._stats if group % IDLE_REFRESH_PASSES == slot)
+        dirty |= self._fenced  # A fence may have been lifted.
+        self._fenced = self._queues.fences.groups
         now = self._scheduler.now()
         expired = (group for group, when in self._refresh_at.items() if when <= now)
         due = self._due_for_refresh(
-            {*dirty, *expired, *idle, *self._queues.fences.groups}, MIN_REFRESH_INTERVAL_S
+            {*dirty, *expired, *self._sweep.take(self._stats), *self._fenced}, MIN_REFRESH_INTERVAL_S
         )
         due.sort(key=self._refreshed_at)
         self.has_backlog = len(due) > MAX_ROWS_PER_PASS
-        batch = {*required, *due[:MAX_ROWS_PER_PASS]}
-        dirty -= batch
-        return self._build_rows(batch)
+        return due[:MAX_ROWS_PER_PASS]
 
-    def refresh_recent(self) -> tuple[list[Row], list[int]]:
-        """Rebuild the statistics of a few queues that have just changed. The result is like that of ``refresh``."""
-        batch = self._due_for_refresh(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[
-            :MAX_ROWS_PER_QUICK_PASS
-        ]
-        self._queues.stale_stats.difference_update(batch)
-        return self._build_rows(batch)
-
-    def refresh_one(self, group: int) -> list[Row]:
-        """Rebuild the statistics of a queue that this node leads, and return them if they changed."""
-        return self._build_rows([group])[0]
+    def find_recent(self) -> list[int]:
+        """Return a few queues that have just changed."""
+        return self._due_for_refresh(self._queues.stale_stats, MIN_QUICK_REFRESH_INTERVAL_S)[:ROWS_PER_STEP]
 
     def policy_fields(self, info: QueueInfo) -> Row:
         """Return the fields of a queue that depend on policies. Every node knows them, not only the leader."""
@@ -298,12 +289,14 @@ class QueueRows(Component):
         stats = self._stats.get(group)
         return 0.0 if stats is None else stats.at
 
-    def _build_rows(self, groups: Iterable[int]) -> tuple[list[Row], list[int]]:
+    def build_rows(self, groups: Iterable[int]) -> tuple[list[Row], list[int]]:
+        """Rebuild the statistics of ``groups``. Return the changed rows, and the groups that are no longer led."""
         now = self._scheduler.now()
         by_group, replicas = self._metadata.state.by_group, self._queues.replicas
         changed: list[Row] = []
         gone: list[int] = []
         for group in groups:
+            self._queues.stale_stats.discard(group)
             stats, replica, info = self._stats.get(group), replicas.get(group), by_group.get(group)
             leader = replica.leader if replica is not None else None
             if replica is None or leader is None or info is None or info.type == DELAY_QUEUE:
@@ -450,8 +443,13 @@ class QueueRows(Component):
         lifetimes = [] if (valid_for_s := stats.rates.valid_for_s) is None else [valid_for_s]
         if stats.histograms.pending_since is not None or discarded:
             lifetimes.append(SUMMARY_INTERVAL_S)
-        if oldest is not None:
-            lifetimes.append(age_resolution(oldest))
+        if stats.histograms.has_recent_values or leader.gate.breaker is not None:
+            lifetimes.append(DECAY_INTERVAL_S)
+        if stats.oldest is not None:
+            age_s = max(0.0, replica.clock() / 1000 - stats.oldest[1])
+            lifetimes.append(age_resolution(age_s) - age_s % age_resolution(age_s))
+        elif replica.state.messages:
+            lifetimes.append(DECAY_INTERVAL_S)  # The oldest message is being repaired.
         return now + min(lifetimes) if lifetimes else None
 
     def _replicas(self, log_growth: LogGrowth, replica: QueueReplica, now: float) -> tuple[Any, ...]:

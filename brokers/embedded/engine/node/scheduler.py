@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, TypeVar
@@ -178,6 +177,28 @@ def _describe(work: object) -> str:
     return str(getattr(work, "__qualname__", work))
 
 
+class Sweep:
+    """Visits all queues at a cost that does not grow with their number, to find changes that no event reports.
+
+    A round takes at least ``min_steps`` calls of ``take``, and longer if the batches cannot cover it.
+    """
+
+    def __init__(self, min_steps: int, batch_size: int) -> None:
+        self._min_steps = min_steps
+        self._batch_size = batch_size
+        self._remaining: list[int] = []
+        self._step_count = 0
+
+    def take(self, *sources: Iterable[int]) -> list[int]:
+        """Return the next batch of the Raft group IDs that were in ``sources`` when the round began."""
+        self._step_count += 1
+        if not self._remaining and self._step_count >= self._min_steps:
+            self._remaining, self._step_count = list({group for source in sources for group in source}), 0
+        batch = self._remaining[-self._batch_size :]
+        del self._remaining[-self._batch_size :]
+        return batch
+
+
 class RecurringCheck(Generic[Item]):
     """Calls ``check`` for each of many items, ``interval_s`` after the item was added or last checked.
 
@@ -197,23 +218,33 @@ class RecurringCheck(Generic[Item]):
         self._check = check
         self._interval_s = interval_s
         self._max_cost_per_tick = max_cost_per_tick
-        self._deadlines: OrderedDict[Item, float] = OrderedDict()
-        """In ascending order without sorting, because all items have the same interval."""
+        self._slot_of: dict[Item, int] = {}
+        self._slots: dict[int, dict[Item, None]] = {}
+        """A timing wheel: the items by their deadline in units of ``TICK_S``. Moving an item leaves no garbage."""
+        self._next_slot = int(self._running_time() / TICK_S)
         scheduler.on_tick(phase, self._run_due)
 
-    def add(self, item: Item) -> None:
-        """Set the deadline of ``item`` to one interval from now."""
-        self._deadlines[item] = self._running_time() + self._interval_s
-        self._deadlines.move_to_end(item)
+    def add(self, item: Item, delay_s: float | None = None) -> None:
+        """Set the deadline of ``item`` to ``delay_s`` from now. The default is one interval."""
+        self.discard(item)
+        deadline = self._running_time() + (self._interval_s if delay_s is None else max(0.0, delay_s))
+        slot = self._slot_of[item] = int(deadline / TICK_S) + 1
+        self._slots.setdefault(slot, {})[item] = None
 
     def discard(self, item: Item) -> None:
-        self._deadlines.pop(item, None)
+        if (slot := self._slot_of.pop(item, None)) is not None:
+            items = self._slots[slot]
+            del items[item]
+            if not items:
+                del self._slots[slot]
 
     def _run_due(self) -> None:
-        now, cost = self._running_time(), 0
-        while self._deadlines and cost < self._max_cost_per_tick:
-            item = next(iter(self._deadlines))
-            if self._deadlines[item] > now:
-                return
-            self.add(item)  # Before the check, which may discard it.
+        last_slot, cost = int(self._running_time() / TICK_S), 0
+        while self._next_slot <= last_slot and cost < self._max_cost_per_tick:
+            items = self._slots.get(self._next_slot)
+            if items is None:
+                self._next_slot += 1
+                continue
+            item = next(iter(items))
+            self.add(item)  # Before the check, which may discard it or set another deadline.
             cost += self._check(item)

@@ -99,8 +99,10 @@ class Shares:
         self._report = SharesReport()
         self._peer_reports: dict[int, tuple[object, SharesReport]] = {}
         """Each peer's latest report, which is valid for as long as the peer connection on which it arrived."""
+        self._settled_bytes: int | None = None
+        """``memory.used`` at the last update, or None if publishes were in progress."""
         queues.on_growth = self.update
-        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self.update)
+        cluster.scheduler.on_tick(Phase.BACKPRESSURE, self._tick)
 
     # -- capacities -----------------------------------------------------------------------------------
 
@@ -232,6 +234,12 @@ class Shares:
 
     # -- queues ---------------------------------------------------------------------------------------
 
+    def _tick(self) -> None:
+        # An update visits every virtual host. While nothing changes, the one in ``check`` suffices.
+        queues = self._queues
+        if queues.unmeasured or self.memory.used != self._settled_bytes or queues.publish_backlog.size:
+            self.update()
+
     def update(self, *, is_forced: bool = False) -> None:
         """Measure the queues that have changed, and restrict the ones that are over their share."""
         unmeasured, backlog = self._queues.unmeasured, self._queues.publish_backlog
@@ -247,6 +255,7 @@ class Shares:
             unsent_bytes = min(part.size - part.sent_bytes, backlog.window_bytes)
             self.memory.get_shared_owner(name, "publishes").resize(part.sent_bytes + unsent_bytes)
         self.memory.find_largest()
+        self._settled_bytes = None if backlog.size else self.memory.used
         self.is_disk_low = self.disk.capacity - self.disk.used < self._disk_margin_bytes
         queues = self._find_over_limit()
         if self.is_disk_low:

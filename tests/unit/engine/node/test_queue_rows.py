@@ -63,7 +63,7 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
             rows = node.view._queue_rows
             for _ in range(POLL_COUNT):
                 now, wall = now + 0.5, wall + 500
-                rows.refresh()
+                rows.build_rows(rows.find_due())
             assert len(build_counts) == 5
             assert max(build_counts.values()) < POLL_COUNT // 8, (
                 "an old message's age must be updated at growing intervals"
@@ -73,7 +73,7 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
             for _ in range(3):
                 now += 0.5
                 node.queues.stale_stats.update(node.queues.replicas)
-                rows.refresh()
+                rows.build_rows(rows.find_due())
             assert len(build_counts) == 5, (
                 "two rows per poll, and no row may be rebuilt twice before all others"
             )

@@ -38,13 +38,12 @@ class VirtualScheduler(Scheduler):
         list(self.ticks(seconds))
 
 
-def fake_socket(heartbeat: int, channels: int = 0, client_id: str | None = None) -> Any:
+def fake_socket(heartbeat: int, channels: int = 0) -> Any:
     channel = Mock(**{"ack_timeout.check.return_value": None})
     connection = Mock(
         vhost="/", heartbeat=heartbeat, is_closed=False, channels=dict.fromkeys(range(channels), channel)
     )
-    connection.client_id = client_id
-    return Mock(connection=connection)
+    return Mock(connection=connection, is_idle=False, idle_time_s=lambda: 0.0)
 
 
 def test_a_long_iteration_is_logged_with_its_slowest_work(caplog: pytest.LogCaptureFixture) -> None:
@@ -127,16 +126,6 @@ def test_short_heartbeats_do_not_wait_for_the_other_connections(monkeypatch: pyt
     sockets.add(short := fake_socket(heartbeat=1))
     scheduler.advance(2.2)
     assert short.tick.call_count == 4
-
-
-def test_only_mqtt_clients_with_a_long_heartbeat_are_checked_less_often() -> None:
-    scheduler = VirtualScheduler()
-    sockets = amqp.ClientSockets(scheduler)
-    clients = [fake_socket(60), fake_socket(1, client_id="a"), fake_socket(60, client_id="b")]
-    for client in clients:
-        sockets.add(client)
-    scheduler.advance(3.4)
-    assert [client.tick.call_count for client in clients] == [6, 6, 2]
 
 
 def test_consumer_timeout_checks_are_bounded_by_channels(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
@@ -140,6 +141,8 @@ class Connection:
         """Returns the bytes that the driver holds for this connection."""
         self.abort: Callable[[], None] = _noop
         """Makes the driver discard its buffers and close the socket at once."""
+        self.clock: Callable[[], float] | None = None
+        """Set by a driver that does not call ``tick`` while the connection is idle, so that ``now`` can be old."""
         self.state = ConnectionState.HEADER
         self.reason = ""
         """Why the connection ended, for the log."""
@@ -389,7 +392,7 @@ class Connection:
         return out
 
     def tick(self, now: float, *, is_reading: bool = True, buffered_bytes: int = 0) -> None:
-        """Handle heartbeats and timeouts. Call this at least twice per heartbeat interval.
+        """Handle heartbeats and timeouts. Call this twice a second, or else as ``idle_until`` requires.
 
         Missed heartbeats are not counted while ``is_reading`` is false. ``buffered_bytes`` is the output that
         the client has not read yet, or 0 while the socket is writable.
@@ -411,6 +414,28 @@ class Connection:
                 self._check_heartbeat(now)
         elif not self.is_closed and now >= self._deadline:
             self.end(self.reason or f"timeout in state {self.state.value}")
+
+    def idle_until(self) -> float:
+        """Return the time until which ``tick`` has nothing to do, or 0 if the connection is not idle.
+
+        Call this directly after ``tick`` with an empty write buffer. The result holds until the connection has
+        output, pauses or begins to close. The driver then calls ``end_idle``.
+        """
+        is_waiting = self.is_paused or self.is_blocked or self.has_waiting_input
+        if self.state is not _RUNNING or is_waiting or self._unacked_bytes:
+            return 0.0
+        return self._next_heartbeat_at() if self.heartbeat else inf
+
+    def end_idle(self) -> None:
+        """Catch up on the ticks that an idle connection has skipped."""
+        self.now = self._drained_at = self.current_time()
+
+    def current_time(self) -> float:
+        """Return the time of an event that the client has not caused."""
+        return self.now if self.clock is None else self.clock()
+
+    def _next_heartbeat_at(self) -> float:
+        return min(self.last_received_at + 2 * self.heartbeat, self.last_sent_at + self.heartbeat / 2)
 
     def _check_heartbeat(self, now: float) -> None:
         if now - self.last_received_at >= 2 * self.heartbeat:
@@ -727,7 +752,7 @@ class Connection:
         self._release()
         self.state = ConnectionState.CLOSING
         self.reason = str(exc)
-        self._deadline = self.now + timeout
+        self._deadline = self.current_time() + timeout
 
     def on_channel_drained(self) -> None:
         """Continue closing, if the client has left while the channel's input was held."""
@@ -745,7 +770,7 @@ class Connection:
         self.reason = self.reason or f"closed by client: {method.reply_code} {method.reply_text}"
         self._release()
         self.state = ConnectionState.CLOSING
-        self._deadline = self.now + self.settings.close_timeout
+        self._deadline = self.current_time() + self.settings.close_timeout
 
         def on_released() -> None:
             if not self.is_closed:

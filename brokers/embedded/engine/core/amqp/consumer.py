@@ -105,7 +105,7 @@ class Consumer:
             self.queue.settle(self, [delivery[0] for delivery in batch], Outcome.ACK)
         else:
             if not self.unsettled:
-                self.busy_since = connection.now
+                self.busy_since = connection.current_time()
             self.unsettled += count
             if self.uses_shared_prefetch:
                 channel.shared_prefetch.unsettled += count

@@ -277,7 +277,7 @@ def _send_get_ok(channel: Channel, holder: Consumer, delivery: Delivery, ready: 
     else:
         channel.unacked[channel.delivered] = (holder, position)
         if not holder.unsettled:
-            holder.busy_since = channel.connection.now
+            holder.busy_since = channel.connection.current_time()
         holder.unsettled += 1
     method = (
         b"\x00\x3c\x00\x47"

@@ -49,6 +49,9 @@ class FrontEnd(Protocol):
     def check_heartbeat(self, now: float) -> None:
         """Send and expect heartbeats. Called periodically unless ``Connection.heartbeat`` is 0."""
 
+    def next_heartbeat_at(self) -> float:
+        """Return the time until which ``check_heartbeat`` has nothing to do while the connection is not blocked."""
+
     def on_deliveries(self, consumer: Consumer, first_tag: int, batch: Sequence[Delivery]) -> None:
         """Send messages that have consecutive delivery tags in ``Channel.unacked``."""
 
@@ -307,6 +310,9 @@ class TranslatedConnection(Connection):
         finally:
             self._is_receiving = was_receiving
         return position, 1
+
+    def _next_heartbeat_at(self) -> float:
+        return self.front_end.next_heartbeat_at()
 
     def _check_heartbeat(self, now: float) -> None:
         self.front_end.check_heartbeat(now)

@@ -151,6 +151,9 @@ class MetadataState:
     def transient_queues_on(self, node: int) -> list[QueueInfo]:
         return [self.vhosts[vhost].queues[name] for vhost, name in self._transient_queues.get(node, ())]
 
+    def count_transient_queues(self, node: int) -> int:
+        return len(self._transient_queues.get(node, ()))
+
     # Primitive operations. Each keeps the vhosts, indexes and counts consistent, and returns its events.
 
     def create_queue(self, queue: QueueInfo) -> list[Event]:

@@ -450,6 +450,9 @@ class MqttFrontEnd:
         elif self._has_connect and not self.session_id and reason in _V3_RETURN_CODES:
             self.connection.write(encode_packet(packets.CONNACK, bytes((0, _V3_RETURN_CODES[reason]))))
 
+    def next_heartbeat_at(self) -> float:
+        return self.connection.last_received_at + 1.5 * self.connection.heartbeat
+
     def check_heartbeat(self, now: float) -> None:
         connection = self.connection
         if not (connection.is_blocked and connection.is_paused):
@@ -457,7 +460,7 @@ class MqttFrontEnd:
         elif now - self._answered_at >= connection.heartbeat / 2:
             self._answered_at = now  # The client's PINGREQ waits behind publishes that are not read.
             connection.write(encode_packet(packets.PINGRESP, b""))
-        if now - self.connection.last_received_at >= 1.5 * self.connection.heartbeat:
+        if now >= self.next_heartbeat_at():
             self._silence_ms = int(1000 * (now - connection.last_received_at))
             explanation = f"no packet within 1.5 times the keep alive of {self.connection.heartbeat} s"
             self.connection.fail(MqttError(Reason.KEEP_ALIVE_TIMEOUT, explanation))

@@ -193,6 +193,7 @@ class Group:
         if term > self.term:
             self.enter_term(term)
         self.role = self.passive_role
+        self.context.maybe_non_voting.add(self.id)
         self.leader = leader
         if leader:
             self.campaign_attempts = self.yield_count = 0
@@ -1296,6 +1297,7 @@ class Group:
             self.members_changed(old)
         elif self.role in (Role.FOLLOWER, Role.LEARNER):
             self.role = self.passive_role
+            self.context.maybe_non_voting.add(self.id)
             if not self.leader:
                 self.reset_election_timer()
 
@@ -1391,6 +1393,7 @@ class Group:
         if self.damaged:
             return
         self.damaged = True
+        self.context.maybe_non_voting.add(self.id)
         self.repair_target = (-1, 0)
         if self.role in (Role.LEADER, Role.CANDIDATE, Role.PRE_CANDIDATE):
             self.become_follower(self.term, 0)
@@ -1476,6 +1479,7 @@ class Group:
             damaged = index + 1
         if damaged is not None:
             self.damaged = True
+            self.context.maybe_non_voting.add(self.id)
             last = min(last, damaged - 1)
         for start, run_term in image.terms:
             # A crash during a snapshot transfer; see ``_truncate_durably``.

@@ -94,6 +94,7 @@ class MultiRaft:
         for kind in Timer:
             context.timers.clear(group, kind)
         context.dirty_groups.pop(group, None)
+        context.maybe_non_voting.discard(group)
         self._elections.forget(group)
         context.forget(group)
         return member
@@ -106,22 +107,28 @@ class MultiRaft:
     @property
     def damaged_count(self) -> int:
         """The number of groups that do not vote because their logs may have lost acknowledged data."""
-        return sum(group.damaged for group in self._groups.values())
+        return len(self.damaged_groups)
 
     @property
     def damaged_groups(self) -> list[int]:
         """The groups that do not vote because their logs may have lost acknowledged data."""
-        return [group.id for group in self._groups.values() if group.damaged]
+        return [group.id for group in self._find_non_voting() if group.damaged]
 
     @property
     def learner_groups(self) -> list[int]:
         """The groups in which this node is a learner with a known leader."""
-        return [group.id for group in self._groups.values() if group.role is Role.LEARNER and group.leader]
+        return [group.id for group in self._find_non_voting() if group.role is Role.LEARNER and group.leader]
 
     @property
     def non_voting_groups(self) -> list[int]:
         """The groups in which this node is a learner, or waits for the repair of its log."""
-        return [group.id for group in self._groups.values() if group.role is Role.LEARNER or group.damaged]
+        return [group.id for group in self._find_non_voting()]
+
+    def _find_non_voting(self) -> list[Group]:
+        candidates = [self._groups[group] for group in sorted(self._context.maybe_non_voting)]
+        groups = [group for group in candidates if group.role is Role.LEARNER or group.damaged]
+        self._context.maybe_non_voting = {group.id for group in groups}
+        return groups
 
     def has(self, group: int) -> bool:
         """Return whether ``group`` is on this node."""

@@ -110,6 +110,8 @@ class NodeContext:
         self.ready = Ready()
         """The records, messages and commits collected since the last ``take_ready``."""
         self.dirty_groups: dict[int, None] = {}
+        self.maybe_non_voting: set[int] = set()
+        """Includes every group in which this node is a learner or is damaged, so that no report scans them all."""
         self.awaiting_response: dict[tuple[int, int], Progress] = {}
         self.transfer_count = 0
         self._held_messages: dict[int, list[tuple[int, Message]]] = {}

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from brokers.embedded.engine.core.amqp import methods as m
@@ -171,6 +171,12 @@ class StompFrontEnd:
             self._resumed.pop()
         self._account_memory()
         return 1
+
+    def next_heartbeat_at(self) -> float:
+        return min(
+            self._connection.last_received_at + (2 * self._receive_interval_s or inf),
+            self._connection.last_sent_at + (self._send_interval_s / 2 or inf),
+        )
 
     def check_heartbeat(self, now: float) -> None:
         connection = self._connection

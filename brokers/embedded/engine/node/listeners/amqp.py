@@ -68,8 +68,8 @@ MAX_CHECKS_PER_TICK = 500
 """Maximum number of connections with a short heartbeat, and of other connections, that one tick checks."""
 SHORT_HEARTBEAT_S = 10
 """Connections with a shorter heartbeat do not wait for the checks of the others, which can lag by seconds."""
-DEVICE_CHECK_INTERVAL_S = 2.5
-"""The check interval for MQTT clients with a long heartbeat. ``Connection.now`` lags by up to this time."""
+MAX_IDLE_S = 3600.0
+"""The check interval for idle connections without heartbeats."""
 
 _log = logging.getLogger(__name__)
 _read_buffer = memoryview(bytearray(READ_BYTES_RANGE[1]))
@@ -117,6 +117,9 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self._has_sent_eof = False
         self._has_withheld_credit = False
         self._is_release_scheduled = False
+        self._uncounted = broker.counters.uncounted
+        self.is_idle = False
+        """True while only the deadline of the next heartbeat is scheduled. The next flush ends this."""
         self.id = ""
         self.connected_at = clock.now() / 1000
 
@@ -146,7 +149,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
                 transport.get_extra_info("peercert")
             )
         connection.source = self._admission.source
-        connection.wake = self._wake
+        connection.wake, connection.clock = self._wake, self._running_time
         connection.report_error = self._log_internal_error
         connection.count_buffered, connection.abort = self._count_buffered, self._abort
         self._sockets.add(self)
@@ -179,6 +182,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
     def _release(self) -> None:
         self.connection.call_isolated(self.connection.on_socket_closed)
         self._sockets.remove(self)
+        self._uncounted.pop(self.connection, None)
         # Break the reference cycles, so that short-lived connections are freed without the garbage collector.
         self.connection.wake = _noop
         self.connection.report_error = _log_error_after_close
@@ -208,6 +212,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def _process(self, data: bytes) -> None:
         connection = self.connection
+        self._uncounted[connection] = None
         try:
             connection.receive(data, self._running_time())
             if not connection.user:
@@ -247,6 +252,17 @@ class AmqpSocket(asyncio.BufferedProtocol):
         if self._has_withheld_credit:
             self._has_withheld_credit = False
             self._resume_consumers()
+
+    def idle_time_s(self) -> float:
+        """Return for how long ``tick`` has nothing to do, or at most 0. Call this after ``tick`` and ``flush``."""
+        if (
+            self._transport is None
+            or self.unsent_bytes
+            or self._is_reading_paused
+            or self._has_undecoded_input
+        ):
+            return 0.0
+        return min(MAX_IDLE_S, self.connection.idle_until() - self._running_time())
 
     def _log_internal_error(self, error: Exception) -> None:
         log = _log if self.connection.user else unauthenticated_log
@@ -294,9 +310,12 @@ class AmqpSocket(asyncio.BufferedProtocol):
     def flush(self) -> None:
         """Write the connection's output, and pause or resume reading as it requires."""
         connection, transport = self.connection, self._transport
+        if self.is_idle:
+            self._sockets.end_idle(self)
         if transport is None:
             self._release_when_drained()
             return
+        self._uncounted[connection] = None
         # The limits of users and virtual hosts count a connection only from open-ok until it begins to close.
         # At all other times it counts against the port's limit on unauthenticated connections.
         if connection.is_released:
@@ -458,33 +477,46 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
 
 class ClientSockets:
-    """The open client sockets, and the subset to flush at the end of the current event loop iteration."""
+    """The open client sockets, and the subset to flush at the end of the current event loop iteration.
+
+    A socket is checked periodically until a check finds it idle, and then only when a heartbeat is due. Whatever
+    needs the periodic checks (unacked deliveries, unread output, paused input, closing) begins with a flush.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
         self._wake = scheduler.wake
-        self._short_heartbeats, self._long_heartbeats, self._devices = (
-            RecurringCheck(scheduler, Phase.CLIENTS, self._check_timeouts, interval_s, MAX_CHECKS_PER_TICK)
-            for interval_s in (
-                HEARTBEAT_CHECK_INTERVAL_S,
-                HEARTBEAT_CHECK_INTERVAL_S,
-                DEVICE_CHECK_INTERVAL_S,
-            )
-        )
-        self.checks = [self._short_heartbeats]
-        """The recurring checks in which each new socket is registered."""
+        check = Phase.CLIENTS, self._check_timeouts, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
+        self._short_heartbeats = RecurringCheck(scheduler, *check)
+        self._long_heartbeats = RecurringCheck(scheduler, *check)
+        self.checks: list[RecurringCheck[AmqpSocket]] = []
+        """Further recurring checks of the sockets that are not idle."""
         scheduler.add_work_source(lambda: self.dirty)
 
     def add(self, client: AmqpSocket) -> None:
         self.by_connection[client.connection] = client
+        for check in (self._short_heartbeats, *self.checks):
+            check.add(client)
+
+    def end_idle(self, client: AmqpSocket) -> None:
+        """Resume the periodic checks of a socket."""
+        client.is_idle = False
+        client.connection.end_idle()
+        self._heartbeats_of(client).add(client)
         for check in self.checks:
             check.add(client)
+
+    def _heartbeats_of(self, client: AmqpSocket) -> RecurringCheck[AmqpSocket]:
+        # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
+        is_long = client.connection.vhost and not 0 < client.connection.heartbeat < SHORT_HEARTBEAT_S
+        return self._long_heartbeats if is_long else self._short_heartbeats
 
     def remove(self, client: AmqpSocket) -> None:
         del self.by_connection[client.connection]
         self.dirty.discard(client)
-        for check in (*self.checks, self._long_heartbeats, self._devices):
+        client.is_idle = False
+        for check in (self._short_heartbeats, self._long_heartbeats, *self.checks):
             check.discard(client)
         self._wake()
 
@@ -500,13 +532,21 @@ class ClientSockets:
 
     def _check_timeouts(self, client: AmqpSocket) -> int:
         """Check a connection's heartbeat and timeouts."""
-        connection = client.connection
-        # The heartbeat is negotiated before the virtual host is opened, and never changes afterward.
-        if connection.vhost and not 0 < connection.heartbeat < SHORT_HEARTBEAT_S:
+        heartbeats, was_idle = self._heartbeats_of(client), client.is_idle
+        if not was_idle and heartbeats is self._long_heartbeats:
             self._short_heartbeats.discard(client)
-            (self._long_heartbeats if connection.client_id is None else self._devices).add(client)
-        self.dirty.add(client)
+            heartbeats.add(client)
+        client.is_idle = False  # Sending a heartbeat is not activity.
         client.tick()
+        self.dirty.discard(client)
+        client.connection.call_isolated(client.flush)
+        if (idle_s := client.idle_time_s()) > 0:
+            client.is_idle = True
+            heartbeats.add(client, idle_s)
+            for check in self.checks:
+                check.discard(client)
+        elif was_idle and client.connection in self.by_connection:
+            self.end_idle(client)
         return 1
 
     def is_congested(self, consumer: ClientConsumer) -> bool:

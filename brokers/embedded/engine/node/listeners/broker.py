@@ -182,6 +182,7 @@ class NodeBroker:
     def opened(self, connection: Connection) -> str:
         """Register a new connection and return its ID."""
         self.counters.opened += 1
+        self.counters.uncounted[connection] = None
         return self.registry.add(connection)
 
     def register_direct(self, connection: Connection, user: Account | str) -> None:

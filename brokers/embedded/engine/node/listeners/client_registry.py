@@ -34,7 +34,7 @@ class ClientRegistry(Generic[Connection]):
         self.by_user: dict[str, set[Connection]] = {}
         """Connections that have logged in, by user name."""
         self.peer_counts: dict[int, Mapping[str, Mapping[str, int]]] = {}
-        """The client counts that other nodes last reported, see ``Statistics.clients``."""
+        """The client counts that other nodes last reported, see ``Counters.clients``."""
 
     def add(self, connection: Connection) -> str:
         """Register a new connection and return its ID, which is never reused in the cluster."""

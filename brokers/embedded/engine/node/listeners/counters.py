@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import fields
-from operator import add, attrgetter
+from operator import add, attrgetter, sub
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.amqp.connection import Connection
 from brokers.embedded.engine.core.client import Counts
 from brokers.embedded.engine.core.histograms import Histogram
 from brokers.embedded.engine.core.metadata.events import QueueCreated, QueueDeleted
+from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -113,6 +114,10 @@ QueueCounts = dict[str, int]
 
 _CONNECTION_COUNTERS: Final = tuple(field.name for field in fields(Counts))
 _values: Callable[[Counts], tuple[int, ...]] = attrgetter(*_CONNECTION_COUNTERS)
+_TALLIED: Final = (*_CONNECTION_COUNTERS, "open_sequenced", "open_channels", "consumers", "publishers")
+_Tally = tuple[tuple[str, str, int], tuple[int, ...]]
+"""A connection's virtual host, user and number of channels, and its values of ``_TALLIED``."""
+_NO_TALLY: Final[_Tally] = ("", "", 0), (0,) * len(_TALLIED)
 
 
 class Counters:
@@ -134,19 +139,62 @@ class Counters:
         """Weak keys drop the counters of a deleted virtual host."""
         self._queues: dict[str, QueueCounts] = {}
         self._body_sizes = Histogram()
+        self.uncounted: dict[Connection, None] = {}
+        """The connections that have had input or output since they were last counted. Their drivers add them."""
+        self._tallies: dict[Connection, _Tally] = {}
+        self._open_totals = _NO_TALLY[1]
+        """The sum of ``_tallies``."""
+        self._clients: dict[str, dict[str, int]] = {"vhosts": {}, "users": {}, "user_channels": {}}
 
-    def collect_body_sizes(self, connections: Iterable[Connection]) -> Histogram:
-        """Take the sizes that ``connections`` have published, and return all sizes since the node started."""
+    def _count(self, connections: list[Connection]) -> None:
+        """Replace the tallies of ``connections``, so that idle connections cost the statistics nothing."""
+        added, removed = [self._open_totals], [_NO_TALLY[1]]
         for connection in connections:
             if connection.body_sizes:
                 self._body_sizes.merge(connection.body_sizes.items())
                 connection.body_sizes.clear()
+            before, after = self._tallies.pop(connection, _NO_TALLY), _NO_TALLY
+            if not connection.is_released:
+                after = self._tallies[connection] = _tally(connection)
+                if connection.is_direct:  # It has no socket that reports activity, and it closes soon.
+                    self.uncounted[connection] = None
+            if before[0] != after[0]:
+                self._count_client(*before[0], sign=-1)
+                self._count_client(*after[0], sign=1)
+            removed.append(before[1])
+            added.append(after[1])
+        sums = (map(sum, zip(*tallies, strict=True)) for tallies in (added, removed))
+        self._open_totals = tuple(map(sub, *sums))
+
+    def _count_client(self, vhost: str, user: str, channels: int, sign: int) -> None:
+        changes = ("vhosts", vhost, 1), ("users", user, 1), ("user_channels", user, channels)
+        for kind, name, count in changes if vhost else ():
+            counts = self._clients[kind]
+            if total := counts.pop(name, 0) + sign * count:
+                counts[name] = total
+
+    def open_totals(self) -> dict[str, int]:
+        """Return the totals of the open connections, by the names in ``_TALLIED``."""
+        connections = list(self.uncounted)
+        self.uncounted.clear()
+        self._count(connections)
+        return dict(zip(_TALLIED, self._open_totals, strict=True))
+
+    def clients(self) -> dict[str, dict[str, int]]:
+        """Return the number of connections by virtual host and by user, and of channels by user."""
+        self.open_totals()
+        return {kind: counts.copy() for kind, counts in self._clients.items()}
+
+    def body_sizes(self) -> Histogram:
+        """Return the sizes of all messages that clients have published since the node started."""
+        self.open_totals()
         return self._body_sizes
 
     def on_connection_closed(self, connection: Connection, vhost: VHost | None) -> None:
         """Add the counters of a closed connection to the totals, and to those of its virtual host."""
         self.closed += 1
-        self.collect_body_sizes([connection])
+        self.uncounted.pop(connection, None)
+        self._count([connection])
         counts = dict(zip(_CONNECTION_COUNTERS, _values(connection.counts), strict=True))
         self._closed_totals.update(counts)
         if vhost is not None:
@@ -172,24 +220,35 @@ class Counters:
             for name, count in now.items():
                 total[name] += count - previous.get(name, 0)
 
-    def connection_totals(self, connections: Iterable[Connection]) -> dict[str, int]:
+    def connection_totals(self) -> dict[str, int]:
         """Return the totals of all open and closed connections."""
-        connections = list(connections)
-        total = _sum_counts(connections, self._closed_totals)
-        channels = [channel for connection in connections for channel in connection.channels.values()]
-        total["sequenced"] += sum(channel.sequenced for channel in channels)
+        current = self.open_totals()
+        total = {name: current[name] + self._closed_totals[name] for name in _CONNECTION_COUNTERS}
+        total["sequenced"] += current["open_sequenced"]
         return total | {
             "connections_opened": self.opened,
             "connections_closed": self.closed,
             "queues_declared": self.declared,
             "queues_created": self.created,
             "queues_deleted": self.deleted,
-            "channels_closed": total["channels"] - len(channels),
+            "channels_closed": total["channels"] - current["open_channels"],
         }
 
     def queue_totals(self) -> dict[str, dict[str, int]]:
         """Return the totals of the queue leaders on this node, by queue type."""
         return {queue_type: counts.copy() for queue_type, counts in self._queues.items()}
+
+
+def _tally(connection: Connection) -> _Tally:
+    channels = connection.channels
+    sequenced = consumers = publishers = 0
+    for channel in channels.values():
+        sequenced += channel.sequenced
+        if connection.vhost != CONSOLE_VHOST:
+            consumers += len(channel.consumers)
+            publishers += channel.published > 0
+    values = (*_values(connection.counts), sequenced, len(channels), consumers, publishers)
+    return (connection.vhost, connection.user, len(channels)), values
 
 
 def _sum_counts(connections: Iterable[Connection], closed: Counter[str]) -> dict[str, int]:

@@ -129,6 +129,8 @@ class Queues:
         self.replicas: dict[int, QueueReplica] = {}
         self.exchange_taps = ExchangeTaps()
         self.proxies: dict[int, QueueProxy] = {}
+        self._copying_proxies: dict[int, QueueProxy] = {}
+        """The proxies that can hold publishes outside of batches."""
         self._records: defaultdict[int, QueueRecord] = defaultdict(QueueRecord)
         """By Raft group ID. Read it with ``get`` if the queue may be deleted, so that no record is left behind."""
         self.on_hello: dict[int, Callable[[int, int], object]] = {}
@@ -143,7 +145,7 @@ class Queues:
         ``QueueRows`` clears it.
         """
         self.changed_groups: set[int] = set()
-        """Queues that were created or deleted, or whose leader changed. ``ClusterRows`` clears it."""
+        """Queues whose existence, settings, local replica or leader has changed. ``ClusterRows`` clears it."""
         self.unsnapshotted: OrderedDict[int, float] = OrderedDict()
         """The replicas that have applied entries since their last snapshot, with the loop time of the first,
         oldest first.
@@ -244,6 +246,8 @@ class Queues:
             proxy.publishes.restriction = self.restrictions.get(info.group, "")
             for extension in self.extensions:
                 extension.on_proxy_created(info, proxy)
+            if proxy.publishes.copier is not None:
+                self._copying_proxies[info.group] = proxy
             if (settings := self.settings(info.group)) is not None:
                 proxy.configure(settings)
             leader = self.leader_of(info.group)
@@ -387,6 +391,7 @@ class Queues:
             group, state, self.clock, self._replication.log, self._replication, self.entry_pool
         )
         self._track_message_groups(self.replicas[group])
+        self.changed_groups.add(group)
         self.unmeasured[group] = None
 
     def _track_message_groups(self, replica: QueueReplica) -> None:
@@ -451,6 +456,7 @@ class Queues:
         record = self._records[group]
         previous = record.settings or settings
         record.settings, record.policies, record.is_outdated = settings, policies, False
+        self.changed_groups.add(group)  # A queue without a leader shows its policy too.
         proxy = self.proxies.get(group)
         if proxy is not None:
             proxy.configure(settings)
@@ -510,6 +516,7 @@ class Queues:
         self.drop_replica(group)
         self._records.pop(group, None)
         self._suspended.discard(group)
+        self._copying_proxies.pop(group, None)
         proxy = self.proxies.pop(group, None)
         # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
@@ -783,8 +790,8 @@ class Queues:
         self.retry_publishes()
 
     def retry_publishes(self) -> None:
-        for proxy in self.proxies.values():
-            if proxy.publishes.has_unsent_batches:
+        for proxy in (*self.publish_backlog.proxies, *self._copying_proxies.values()):
+            if proxy.publishes.has_unsent_batches and self.proxies.get(proxy.group) is proxy:
                 self.schedule_flush(proxy)
 
     def has_work(self) -> bool:

@@ -36,16 +36,21 @@ class SurplusReplicas(Api):
         self._calls = cluster.calls
         self._queues = queues
         self._replica_store = replica_store
+        self._clean_version: tuple[int, int] | None = None
+        """The metadata's index and the number of replicas when a check last found nothing."""
 
     async def check(self) -> None:
         """Drop the replicas of deleted queues, and moved replicas whose removal the leader confirms."""
         by_leader: dict[int, list[int]] = {}
         me, by_group = self._local.me.id, self._state.by_group
+        version = self._replication.last_applied(METADATA_GROUP), len(self._queues.replicas)
+        if version == self._clean_version:
+            return
         # There may be thousands, and almost none of them is surplus.
         local_groups = self._replication.multi.groups
-        for group in [
-            g for g in local_groups if (info := by_group.get(g)) is None or me not in info.replicas
-        ]:
+        groups = [g for g in local_groups if (info := by_group.get(g)) is None or me not in info.replicas]
+        self._clean_version = version if groups == [METADATA_GROUP] else None
+        for group in groups:
             if self._is_deleted(group):
                 self._drop(group)
             elif self._was_moved(group):

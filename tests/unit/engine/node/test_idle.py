@@ -1,0 +1,242 @@
+"""Idle connections and queues cost a node almost nothing, and their timeouts and statistics stay correct."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from brokers.embedded.engine.control.rows import Row
+from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
+from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
+from brokers.embedded.engine.management import cluster_view, queue_stats
+from brokers.embedded.engine.node.listeners import stomp
+from brokers.embedded.engine.node.scheduler import Sweep
+from tests.unit.engine.amqp.recording import publish
+from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
+from tests.unit.engine.node.test_queue_rows import declare
+from tests.unit.engine.step_counter import count_instructions
+
+__all__ = ["run"]
+
+STEP_S = 0.5
+PROTOCOLS = ("amqp", "mqtt", "stomp")
+
+
+class TimedClient(Client):
+    """A client of any protocol that records its input."""
+
+    def __init__(
+        self, broker: Broker, front_end: Callable[[TranslatedConnection], FrontEnd] | None = None
+    ) -> None:
+        asyncio.Transport.__init__(self, {"peername": ("127.0.0.1", 5)})
+        self.data = b""
+        admission = broker.node.listener.limiter.admit("127.0.0.1", self.abort)
+        assert admission is not None
+        self.socket = broker.node.listener.accept(admission, create_front_end=front_end)
+        self.socket.connection_made(self)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.data += data
+
+
+async def subscribe(broker: Broker, protocol: str, heartbeat_s: int, number: int = 0) -> TimedClient:
+    """Connect a client with one consumer. Unless it uses MQTT, it consumes from the queue ``q``."""
+    if protocol == "amqp":
+        client, reply = TimedClient(broker), b"ctag"
+        methods = (
+            m.ConnectionStartOk({}, response=b"\0guest\0guest"),
+            m.ConnectionTuneOk(1, 131_072, heartbeat_s),
+            m.ConnectionOpen("/"),
+        )
+        client.send(b"AMQP\0\0\x09\x01", *(method_frame(0, method) for method in methods))
+        client.send(m.ChannelOpen(), m.BasicConsume("q", "ctag"))
+    elif protocol == "mqtt":
+        client, reply = TimedClient(broker, broker.node.mqtt.create_front_end), b"\x90\x03"
+        client.send(b"\x10\x10\0\4MQTT\4\2%b\0\4%04d" % (heartbeat_s.to_bytes(2), number))
+        client.send(b"\x82\x06\0\1\0\1t\0")
+    else:
+        client, reply = TimedClient(broker, stomp.front_end_factory()), b"RECEIPT"
+        client.send(b"CONNECT\naccept-version:1.2\nheart-beat:%d,%d\n\n\0" % ((1000 * heartbeat_s,) * 2))
+        client.send(b"SUBSCRIBE\nid:1\ndestination:/amq/queue/q\nreceipt:1\n\n\0")
+    await until(lambda: reply in client.data or client.socket.connection.is_closed)
+    assert client.socket.connection.is_running, client.socket.connection.reason
+    client.data = b""
+    return client
+
+
+class Clock:
+    """Runs a node's periodic work in virtual time, in steps of ``STEP_S``."""
+
+    def __init__(self, broker: Broker, patch: pytest.MonkeyPatch) -> None:
+        self._node = node = broker.node
+        self._skipped_s = 0.0
+        patch.setattr(node.scheduler, "now", lambda: node.scheduler.loop.time() + self._skipped_s)
+        patch.setattr(node.clients.ack_timeouts, "_now", node.scheduler.now)
+
+    def advance(self, seconds: float) -> None:
+        node = self._node
+        for _ in range(round(seconds / STEP_S)):
+            self._skipped_s += STEP_S
+            node.scheduler.tick(node.scheduler.now())
+            node._turn()
+            node.view.refresh()
+            list(node.api._surplus.check().__await__())
+
+    def node_row(self) -> Row:
+        self._node.view.refresh()
+        return self._node.view.status()["nodes"][0]
+
+
+def test_the_periodic_work_does_not_grow_with_idle_connections_and_queues(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_stats, "IDLE_ROWS_PER_PASS", 1)
+    monkeypatch.setattr(cluster_view, "SCANNED_QUEUES_PER_PASS", 1)
+    monkeypatch.setattr(queue_stats, "IDLE_REFRESH_PASSES", 1)
+    monkeypatch.setattr(cluster_view, "FULL_SCAN_PASSES", 1)
+    added = 40
+
+    async def scenario(broker: Broker) -> None:
+        clock, costs = Clock(broker, monkeypatch), []
+        await declare(broker.node, "q")
+        for numbers in (range(5), range(5, 5 + added)):
+            clients = (subscribe(broker, name, 600, number) for name in PROTOCOLS for number in numbers)
+            await asyncio.gather(*clients, *(declare(broker.node, f"q{number}") for number in numbers))
+            await until(lambda: all(replica.leader for replica in broker.node.queues.replicas.values()))
+            clock.advance(35)  # The first snapshots are taken.
+            costs.append(count_instructions(partial(clock.advance, 20)))
+        # The cheapest scan of one kind of object in every refresh would take 5 instructions each time.
+        assert costs[1] - costs[0] < 5 * added * 20 / STEP_S
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "heartbeat", "timeout_s", "reply"),
+    [
+        ("amqp", HEARTBEAT, 40, HEARTBEAT * 3),
+        ("mqtt", b"\xc0\0", 30, b"\xd0\0"),
+        ("stomp", b"\n", 40, b"\n" * 3),
+    ],
+    ids=PROTOCOLS,
+)
+def test_an_idle_connection_gets_heartbeats_and_times_out_punctually(
+    run: Run, monkeypatch: pytest.MonkeyPatch, protocol: str, heartbeat: bytes, timeout_s: int, reply: bytes
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        await declare(broker.node, "q")
+        client, clock = await subscribe(broker, protocol, 20), Clock(broker, monkeypatch)
+        clock.advance(5)
+        assert client.socket.is_idle
+        client.send(heartbeat)
+        clock.advance(29)
+        assert client.data == reply
+        clock.advance(timeout_s - 29 - 2 * STEP_S)
+        assert client.socket.connection.is_running
+        clock.advance(4 * STEP_S)
+        assert client.socket.connection.is_closed
+
+    run(scenario)
+
+
+def test_a_delivery_to_an_idle_connection_starts_the_consumer_timeout(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        publisher = await broker.connect()
+        await publisher.call(m.QueueDeclare("q", durable=True, arguments={"x-consumer-timeout": 20_000}))
+        client, clock = await subscribe(broker, "amqp", 0), Clock(broker, monkeypatch)
+        clock.advance(30)
+        assert client.socket.is_idle
+        publisher.send(publish(1))
+        await until(lambda: client.data)
+        channel = client.socket.connection.channels[1]
+        assert channel.consumers["ctag"].busy_since >= 30
+        clock.advance(15)
+        assert channel.unacked
+        clock.advance(8)
+        assert not channel.unacked
+
+    run(scenario)
+
+
+def test_an_idle_connection_has_the_whole_close_timeout(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+        connection = client.socket.connection
+        clock.advance(connection.settings.close_timeout + 5)
+        assert client.socket.is_idle
+        connection.close("maintenance")
+        clock.advance(connection.settings.close_timeout - 1)
+        assert not connection.is_closed
+        clock.advance(3)
+        assert connection.is_closed
+
+    run(scenario)
+
+
+def test_the_node_statistics_follow_idle_clients_and_queues(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+
+        def counts() -> list[int]:
+            clock.advance(2)
+            row = clock.node_row()
+            names = ("channels", "consumers", "publishers", "replicas", "leaders")
+            return [*(row[name] for name in names), row["totals"]["publish"]]
+
+        assert counts() == [1, 0, 0, 0, 0, 0]
+        await client.call(m.QueueDeclare("q", durable=True), m.BasicConsume("q", "tag", no_ack=True))
+        client.send(publish(1))
+        await client.expect(m.BasicDeliver)
+        assert counts() == [1, 1, 1, 1, 1, 1]
+        assert broker.node.view.connections("users") == {"guest": 1}
+        await broker.call("delete_queue", name="q")
+        await until(lambda: not broker.node.queues.replicas)
+        assert counts() == [1, 0, 1, 0, 0, 1]
+        client.socket.connection_lost(None)
+        assert counts() == [0, 0, 0, 0, 0, 1]
+        assert not broker.node.view.connections("users")
+        assert not broker.node.broker.counters.uncounted
+
+    run(scenario)
+
+
+def test_rates_and_percentiles_expire_without_the_sweep(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Sweep, "take", lambda *arguments: [])
+
+    async def scenario(broker: Broker) -> None:
+        client, clock = await broker.connect(), Clock(broker, monkeypatch)
+        await client.call(m.QueueDeclare("q", durable=True), m.BasicConsume("q", "tag", no_ack=True))
+        client.send(publish(1))
+        await client.expect(m.BasicDeliver)
+        for seconds, is_recent in ((2, True), (90, False)):
+            clock.advance(seconds)
+            row = broker.node.view.queue("/", "q")
+            assert row is not None
+            assert (any(row["rates"].values()), row["message_size"] is not None) == (is_recent, is_recent)
+
+    run(scenario)
+
+
+def test_a_periodic_refresh_builds_rows_in_small_steps(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster_view, "ROWS_PER_STEP", 2)
+    monkeypatch.setattr(cluster_view.ClusterRows, "on_queues_changed", lambda self: None)
+
+    async def scenario(broker: Broker) -> None:
+        view = broker.node.view
+        await asyncio.gather(*(declare(broker.node, f"q{number}") for number in range(5)))
+        await until(lambda: all(replica.leader for replica in broker.node.queues.replicas.values()))
+        task = asyncio.create_task(view.run())
+        await asyncio.sleep(0)
+        assert len(view._queue_rows.all()) == 2
+        await until(lambda: len(view._queue_rows.all()) == 5)
+        task.cancel()
+
+    run(scenario)
