@@ -54,11 +54,6 @@ class QueueHistograms:
         if self.pending_since is None:
             self.pending_since = now
 
-    @property
-    def has_recent_values(self) -> bool:
-        """True if the percentiles will change when values expire."""
-        return bool(self._recent)
-
     def row_fields(self, now: float) -> Row:
         """Return the percentiles and the ``histograms`` of a ``Queue`` row."""
         if self._recent and now - self._summarized_at >= SUMMARY_INTERVAL_S:

@@ -17,6 +17,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from brokers.embedded.engine.control.rows import (
+    EXPORTED_BOUNDS,
     Queue,
     QueueDeclaration,
     QueueState,
@@ -443,7 +444,7 @@ class QueueRows(Component):
         lifetimes = [] if (valid_for_s := stats.rates.valid_for_s) is None else [valid_for_s]
         if stats.histograms.pending_since is not None or discarded:
             lifetimes.append(SUMMARY_INTERVAL_S)
-        if stats.histograms.has_recent_values or leader.gate.breaker is not None:
+        if any(row[measure] for measure in EXPORTED_BOUNDS) or leader.gate.breaker is not None:
             lifetimes.append(DECAY_INTERVAL_S)
         if stats.oldest is not None:
             age_s = max(0.0, replica.clock() / 1000 - stats.oldest[1])

@@ -143,6 +143,21 @@ def test_an_idle_connection_gets_heartbeats_and_times_out_punctually(
     run(scenario)
 
 
+def test_a_part_of_a_body_is_not_mistaken_for_a_heartbeat(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q"))
+        start, _, end = publish(1, body=HEARTBEAT + b"rest").partition(HEARTBEAT)
+        client.send(start)
+        Clock(broker, monkeypatch).advance(2)
+        assert client.socket.is_idle
+        client.send(HEARTBEAT)
+        client.send(end)
+        await until(lambda: broker.messages("q") == 1)
+
+    run(scenario)
+
+
 def test_a_delivery_to_an_idle_connection_starts_the_consumer_timeout(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -300,6 +300,11 @@ class Connection:
             self._suppress_wake = bool(self.out)
         self.update_memory(self._buffered_bytes)
 
+    def skip_heartbeat(self, data: bytes, now: float) -> bool:
+        """Return whether ``data`` is one AMQP heartbeat, which then needs neither ``receive`` nor a turn."""
+        self.now = self.last_received_at = now
+        return data == HEARTBEAT and not self._read_buffer.size and self.translate_deliveries is None
+
     def update_memory(self, buffered_bytes: int) -> None:
         """Charge ``owner``, given the result of ``count_buffered``. This can close any connection."""
         self._buffered_bytes = buffered_bytes

@@ -213,6 +213,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
     def _process(self, data: bytes) -> None:
         connection = self.connection
         self._uncounted[connection] = None
+        if self.is_idle and connection.skip_heartbeat(data, self._running_time()):
+            return
         try:
             connection.receive(data, self._running_time())
             if not connection.user:

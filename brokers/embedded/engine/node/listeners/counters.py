@@ -150,6 +150,7 @@ class Counters:
         """Replace the tallies of ``connections``, so that idle connections cost the statistics nothing."""
         added, removed = [self._open_totals], [_NO_TALLY[1]]
         for connection in connections:
+            self.uncounted.pop(connection, None)
             if connection.body_sizes:
                 self._body_sizes.merge(connection.body_sizes.items())
                 connection.body_sizes.clear()
@@ -175,9 +176,7 @@ class Counters:
 
     def open_totals(self) -> dict[str, int]:
         """Return the totals of the open connections, by the names in ``_TALLIED``."""
-        connections = list(self.uncounted)
-        self.uncounted.clear()
-        self._count(connections)
+        self._count(list(self.uncounted))
         return dict(zip(_TALLIED, self._open_totals, strict=True))
 
     def clients(self) -> dict[str, dict[str, int]]:
@@ -193,7 +192,6 @@ class Counters:
     def on_connection_closed(self, connection: Connection, vhost: VHost | None) -> None:
         """Add the counters of a closed connection to the totals, and to those of its virtual host."""
         self.closed += 1
-        self.uncounted.pop(connection, None)
         self._count([connection])
         counts = dict(zip(_CONNECTION_COUNTERS, _values(connection.counts), strict=True))
         self._closed_totals.update(counts)
