@@ -94,7 +94,6 @@ class MultiRaft:
         for kind in Timer:
             context.timers.clear(group, kind)
         context.dirty_groups.pop(group, None)
-        context.maybe_non_voting.discard(group)
         self._elections.forget(group)
         context.forget(group)
         return member
@@ -125,7 +124,7 @@ class MultiRaft:
         return [group.id for group in self._find_non_voting()]
 
     def _find_non_voting(self) -> list[Group]:
-        candidates = [self._groups[group] for group in sorted(self._context.maybe_non_voting)]
+        candidates = [self._groups[g] for g in sorted(self._context.maybe_non_voting) if g in self._groups]
         groups = [group for group in candidates if group.role is Role.LEARNER or group.damaged]
         self._context.maybe_non_voting = {group.id for group in groups}
         return groups
