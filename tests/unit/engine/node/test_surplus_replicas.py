@@ -49,9 +49,10 @@ def surplus_with(
     return assemble(
         SurplusReplicas,
         local=SimpleNamespace(me=SimpleNamespace(id=me)),
-        replication=SimpleNamespace(multi=multi),
+        replication=SimpleNamespace(multi=multi, last_applied=lambda group: 1),
         metadata=SimpleNamespace(state=state),
         queues=SimpleNamespace(
+            replicas=groups,
             leader_of=lambda group: LEADER if group in by_group else 0,
             has_outdated_settings=lambda group: False,
         ),

@@ -114,7 +114,7 @@ QueueCounts = dict[str, int]
 
 _CONNECTION_COUNTERS: Final = tuple(field.name for field in fields(Counts))
 _values: Callable[[Counts], tuple[int, ...]] = attrgetter(*_CONNECTION_COUNTERS)
-_TALLIED: Final = (*_CONNECTION_COUNTERS, "open_sequenced", "open_channels", "consumers", "publishers")
+_TALLIED: Final = [*_CONNECTION_COUNTERS, "open_sequenced", "open_channels", "consumers", "publishers"]
 _Tally = tuple[tuple[str, str, int], tuple[int, ...]]
 """A connection's virtual host, user and number of channels, and its values of ``_TALLIED``."""
 _NO_TALLY: Final[_Tally] = ("", "", 0), (0,) * len(_TALLIED)
@@ -164,12 +164,12 @@ class Counters:
                 self._count_client(*after[0], sign=1)
             removed.append(before[1])
             added.append(after[1])
-        sums = (map(sum, zip(*tallies, strict=True)) for tallies in (added, removed))
+        sums = [map(sum, zip(*tallies, strict=True)) for tallies in (added, removed)]
         self._open_totals = tuple(map(sub, *sums))
 
     def _count_client(self, vhost: str, user: str, channels: int, sign: int) -> None:
-        changes = ("vhosts", vhost, 1), ("users", user, 1), ("user_channels", user, channels)
-        for kind, name, count in changes if vhost else ():
+        changes = [("vhosts", vhost, 1), ("users", user, 1), ("user_channels", user, channels)]
+        for kind, name, count in changes if vhost else []:
             counts = self._clients[kind]
             if total := counts.pop(name, 0) + sign * count:
                 counts[name] = total
@@ -245,7 +245,7 @@ def _tally(connection: Connection) -> _Tally:
         if connection.vhost != CONSOLE_VHOST:
             consumers += len(channel.consumers)
             publishers += channel.published > 0
-    values = (*_values(connection.counts), sequenced, len(channels), consumers, publishers)
+    values: tuple[int, ...] = (*_values(connection.counts), sequenced, len(channels), consumers, publishers)
     return (connection.vhost, connection.user, len(channels)), values
 
 
