@@ -17,7 +17,7 @@ from tests.sim.system.machine import unscaled_limits
 if TYPE_CHECKING:
     from tests.sim.system.world import World
 
-BUSY_QUEUES: Final = ("ttl-0", "manual", "backlog")
+BUSY_QUEUES: Final = ("empty", "manual", "backlog")
 IDLE_QUEUES: Final = ("idle-1", "idle-2", "idle-3")
 BATCH_SIZE: Final = 8
 BATCH_INTERVAL_S: Final = 0.1
@@ -67,8 +67,7 @@ async def run(world: World) -> None:
     await world.until(world.is_ready, "all nodes are ready")
     client = await Client.connect(world.config.node("node1").amqp)
     for queue in (*BUSY_QUEUES, *IDLE_QUEUES):
-        ttl = {"x-message-ttl": 0} if queue == "ttl-0" else {}
-        await client.declare(queue, {"x-queue-leader-locator": "balanced", **ttl})
+        await client.declare(queue, {"x-queue-leader-locator": "balanced"})
     await asyncio.sleep(30)
 
     def following(name: str) -> str:

@@ -39,6 +39,8 @@ RESTART_DELAY_S = 1.0
 
 EMPTYING_TIMEOUT_S = 0.3
 EMPTYING_POLL_INTERVAL_S = 0.003
+MIN_PAUSABLE_TTL_MS = 5000
+"""With a shorter message TTL, the publishes that have waited for a transfer could expire behind each other."""
 
 _log = logging.getLogger(__name__)
 
@@ -223,6 +225,12 @@ class NodeApi(ManagementApi):
         """Withhold publishes until the consumers have emptied the queue. Raise ``conflict`` if they do not."""
         info, replica, leader = queue
         publishes, end = leader.publishes, replica.state.next_position
+        settings = leader.limits.settings
+        # The withheld publishes reach the next leader in one burst, however well the consumers keep up.
+        if settings.is_bounded or (settings.ttl is not None and settings.ttl < MIN_PAUSABLE_TTL_MS):
+            raise conflict(
+                f"queue {info.name!r} has a length limit or a short TTL, so a pause could discard messages"
+            )
 
         async def wait_until(condition: Callable[[], bool]) -> None:
             deadline = self._scheduler.now() + EMPTYING_TIMEOUT_S
