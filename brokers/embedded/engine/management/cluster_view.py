@@ -77,7 +77,7 @@ FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS = 20, 25
 """Queues without a reported change are checked at most once in 20 refreshes, and 25 in each refresh."""
 MAX_MEASUREMENTS_PER_PASS = 600
 """Maximum number of histograms that one refresh passes on. The others keep collecting values."""
-MEASUREMENTS_PER_STEP = 60
+MEASUREMENTS_PER_STEP, CONNECTIONS_PER_STEP = 60, 500
 STEP_PAUSE_S = 0.005
 """A refresh of many queues runs in steps of about 2 ms, because a confirm can wait for a step on each node."""
 JOIN_TIMEOUT_S = 60.0
@@ -147,6 +147,11 @@ class ClusterRows(Component):
         self._refresh_node({*required, *self._queue_rows.find_due()}, required)
 
     async def _refresh_in_steps(self) -> None:
+        counters = self._broker.counters
+        for _ in range(len(counters.uncounted) // CONNECTIONS_PER_STEP):
+            with self.budget.work():
+                counters.count_oldest(CONNECTIONS_PER_STEP)
+            await asyncio.sleep(STEP_PAUSE_S)
         histogram_count = min(len(self._queues.measurements), MAX_MEASUREMENTS_PER_PASS)
         with self.budget.work():
             self._reports.send_measurements(self._local.me.id, MEASUREMENTS_PER_STEP)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum, auto
 from functools import partial
@@ -219,8 +220,11 @@ class RecurringCheck(Generic[Item]):
         self._interval_s = interval_s
         self._max_cost_per_tick = max_cost_per_tick
         self._slot_of: dict[Item, int] = {}
-        self._slots: dict[int, dict[Item, None]] = {}
-        """A timing wheel: the items by their deadline in units of ``TICK_S``. Moving an item leaves no garbage."""
+        self._slots: dict[int, OrderedDict[Item, None]] = {}
+        """A timing wheel: the items by their deadline in units of ``TICK_S``. Moving an item leaves no garbage.
+
+        Emptying a plain ``dict`` from the front would take quadratic time.
+        """
         self._next_slot = int(self._running_time() / TICK_S)
         scheduler.on_tick(phase, self._run_due)
 
@@ -229,7 +233,9 @@ class RecurringCheck(Generic[Item]):
         self.discard(item)
         deadline = self._running_time() + (self._interval_s if delay_s is None else max(0.0, delay_s))
         slot = self._slot_of[item] = int(deadline / TICK_S) + 1
-        self._slots.setdefault(slot, {})[item] = None
+        if slot not in self._slots:
+            self._slots[slot] = OrderedDict()
+        self._slots[slot][item] = None
 
     def discard(self, item: Item) -> None:
         if (slot := self._slot_of.pop(item, None)) is not None:

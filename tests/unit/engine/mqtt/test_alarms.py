@@ -57,6 +57,17 @@ def test_brief_flow_control_stalls_the_input_until_the_next_tick() -> None:
     assert [reply.type for reply in send(node, connection)] == [Type.PINGRESP]
 
 
+def test_brief_flow_control_causes_no_pingresp_after_an_idle_period() -> None:
+    node = Node()
+    connection = connect(node)
+    connection.heartbeat, connection.clock = 20, lambda: 15.0
+    node.broker.flow.hold("")
+    assert send(node, connection, publish(b"1")) == []
+    connection.end_idle()
+    connection.tick(15.5)
+    assert send(node, connection) == []
+
+
 def test_disconnect_waits_behind_blocked_publishes() -> None:
     node = Node()
     connection = connect(node)

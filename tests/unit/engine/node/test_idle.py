@@ -255,3 +255,21 @@ def test_a_periodic_refresh_builds_rows_in_small_steps(run: Run, monkeypatch: py
         task.cancel()
 
     run(scenario)
+
+
+def test_a_periodic_refresh_counts_connections_in_small_steps(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_view, "CONNECTIONS_PER_STEP", 2)
+
+    async def scenario(broker: Broker) -> None:
+        counters = broker.node.broker.counters
+        for client in [await broker.connect() for _ in range(5)]:
+            client.send(HEARTBEAT)
+        task = asyncio.create_task(broker.node.view.run())
+        await asyncio.sleep(0)
+        assert len(counters.uncounted) == 3
+        await until(lambda: broker.node.view.connections("users") == {"guest": 5})
+        task.cancel()
+
+    run(scenario)

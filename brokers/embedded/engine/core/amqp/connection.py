@@ -219,6 +219,7 @@ class Connection:
         self._drained_bytes = 0
         """Bytes that the client was known to have received at ``_drained_at``."""
         self.now = self.last_received_at = self.last_sent_at = self._drained_at = now
+        self.idle_ended_at = now
         self._deadline = now + settings.handshake_timeout
 
     def __repr__(self) -> str:
@@ -433,7 +434,7 @@ class Connection:
 
     def end_idle(self) -> None:
         """Catch up on the ticks that an idle connection has skipped."""
-        self.now = self._drained_at = self.current_time()
+        self.now = self.idle_ended_at = self._drained_at = self.current_time()
 
     def current_time(self) -> float:
         """Return the time of an event that the client has not caused."""

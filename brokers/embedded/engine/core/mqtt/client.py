@@ -457,7 +457,7 @@ class MqttFrontEnd:
         connection = self.connection
         if not (connection.is_blocked and connection.is_paused):
             self._answered_at = now
-        elif now - self._answered_at >= connection.heartbeat / 2:
+        elif now - max(self._answered_at, connection.idle_ended_at) >= connection.heartbeat / 2:
             self._answered_at = now  # The client's PINGREQ waits behind publishes that are not read.
             connection.write(encode_packet(packets.PINGRESP, b""))
         if now >= self.next_heartbeat_at():

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import fields
+from itertools import islice
 from operator import add, attrgetter, sub
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -173,6 +174,10 @@ class Counters:
             counts = self._clients[kind]
             if total := counts.pop(name, 0) + sign * count:
                 counts[name] = total
+
+    def count_oldest(self, limit: int) -> None:
+        """Count up to ``limit`` of the ``uncounted`` connections, which leaves less work for ``open_totals``."""
+        self._count(list(islice(self.uncounted, limit)))
 
     def open_totals(self) -> dict[str, int]:
         """Return the totals of the open connections, by the names in ``_TALLIED``."""
