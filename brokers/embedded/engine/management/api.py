@@ -15,6 +15,7 @@ from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.control.protocol import ControlError, Params, conflict, not_found, validate
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
+from brokers.embedded.engine.core.amqp.properties import EXPIRATION
 from brokers.embedded.engine.core.raft.types import ChangeRefused
 from brokers.embedded.engine.management.api_changes import RecordedCalls
 from brokers.embedded.engine.management.authentication import AuthenticationApi
@@ -227,9 +228,10 @@ class NodeApi(ManagementApi):
         publishes, end = leader.publishes, replica.state.next_position
         settings = leader.limits.settings
         # The withheld publishes reach the next leader in one burst, however well the consumers keep up.
-        if settings.is_bounded or (settings.ttl is not None and settings.ttl < MIN_PAUSABLE_TTL_MS):
+        has_short_ttl = settings.ttl is not None and settings.ttl < MIN_PAUSABLE_TTL_MS
+        if settings.is_bounded or has_short_ttl or replica.state.flags & EXPIRATION:
             raise conflict(
-                f"queue {info.name!r} has a length limit or a short TTL, so a pause could discard messages"
+                f"queue {info.name!r} has a length limit or expiring messages, so a pause could discard some"
             )
 
         async def wait_until(condition: Callable[[], bool]) -> None:
