@@ -52,7 +52,7 @@ def test_a_new_exclusive_queue_is_announced_to_a_peer_that_asks_and_later_to_the
             for expected in ([2], []):
                 queues._dispatch(2, messages.Query(replica.group, 0, False))
                 assert take_hellos() == expected
-            queues._suspend(replica)
+            queues.suspend(replica)
             queues.resume_suspended()
             assert take_hellos() == [2]
             for expected in ([], [3], []):
