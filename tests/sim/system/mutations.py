@@ -174,3 +174,10 @@ def commits_without_replication() -> None:
         original(leader, term, index)
 
     patch_attributes(Group, {"on_entries_durable": durable})
+
+
+@bug
+def publish_batches_are_small() -> None:
+    from brokers.embedded.engine.core.queue_protocol import proxy_publishes
+
+    patch_attributes(proxy_publishes, {"MAX_BATCH_MESSAGES": 64})
