@@ -40,14 +40,15 @@ def test_a_planted_regression_fails_and_is_named() -> None:
 def test_counts_depend_on_neither_the_environment_nor_earlier_workloads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def record(*workloads: str) -> float:
-        count_calls("--update", "--baseline", str(path := tmp_path / "baseline.csv"), "--only", *workloads)
+    def record(*arguments: str) -> float:
+        count_calls("--update", "--baseline", str(path := tmp_path / "baseline.csv"), "--only", *arguments)
         return sum(read_baseline(path)[1]["fan-out"].values())
 
     alone = record("fan-out")
     monkeypatch.setenv("PYTHONHASHSEED", "1")
     monkeypatch.setenv("MQ_MEMORY_LIMIT", "100000000")
     assert record("one-queue", "fan-out") == pytest.approx(alone, rel=1e-4)  # The rows are rounded.
+    assert record("fan-out", "--seed", "1") == pytest.approx(alone, rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.sim.system.__main__ import find_disk_folder, fix_set_order, simulate_machine
+from tests.sim.system import loop
+from tests.sim.system import machine as simulated_machine
+from tests.sim.system.__main__ import Machine, find_disk_folder, fix_set_order, simulate_machine
 from tests.sim.system.cost.baseline import (
     BASELINE_FILE,
     PYTHON,
@@ -19,9 +21,21 @@ from tests.sim.system.cost.baseline import (
     write_baseline,
 )
 from tests.sim.system.cost.counter import CallCounter
-from tests.sim.system.cost.workloads import MQTT_PORT, WORKLOADS
-from tests.sim.system.machine import unscaled_limits
+from tests.sim.system.cost.workloads import DELAY_S, MQTT_PORT, WORKLOADS
+from tests.sim.system.machine import patch_attributes, unscaled_limits
 from tests.sim.system.seeds import run_seeds
+
+
+def fix_timing(machine: Machine) -> None:
+    """Make all delays constant, and let code take no virtual time.
+
+    One more clock read or random number would otherwise change all later batches, and the counts by up to 20 %.
+    """
+    _, network, rng = machine
+    patch_attributes(loop, {"CALLBACK_DURATION_S": 0.0, "SYNC_DURATION_S": DELAY_S})
+    patch_attributes(simulated_machine, {"CLOCK_READ_COST_S": 0.0})
+    patch_attributes(network, {"latency": lambda: DELAY_S})
+    patch_attributes(rng, {"uniform": lambda low, high: (low + high) / 2})
 
 
 def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
@@ -31,6 +45,7 @@ def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
     # The sizes of buffers depend on the memory limit, and the balancer would move the leaders.
     os.environ.update(MQ_MQTT_PORT=str(MQTT_PORT), MQ_MEMORY_LIMIT=str(4 << 30), MQ_BALANCE_AFTER="3600")
     machine = simulate_machine(seed, False, bug)
+    fix_timing(machine)
     for module, constant, value in unscaled_limits:
         setattr(module, constant, value)
 
@@ -60,7 +75,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, help="default: all workloads")
     parser.add_argument("--functions", type=int, default=10, help="number of changed functions to list")
     parser.add_argument("--baseline", type=Path, default=BASELINE_FILE, help="another baseline file")
-    parser.add_argument("--seed", type=int, default=0, help="other latencies of the network and the disks")
+    parser.add_argument("--seed", type=int, default=0, help="must have almost no effect")
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     options = parser.parse_args()
     if BUILD == "compiled":

@@ -19,9 +19,12 @@ from tests.sim.system.world import World
 BODY: Final = bytes(1024)
 PERSISTENT: Final = b"\x10\x00\x02"
 MQTT_PORT: Final = 1900
-START_AT_S: Final = 3.1
+START_AT_S: Final = 3.125
 """Counting starts at a fixed virtual time, so that it always includes the same periodic work."""
-POLL_INTERVAL_S: Final = 0.001
+DELAY_S: Final = 1 / 1024
+"""The duration of a sync and of a network hop. A power of two, so that sums have no rounding errors."""
+PUBLISHER_PHASES: Final = 3
+"""Publishers start in this many groups, so that one turn of a node does not serve all of them."""
 
 
 class Publisher:
@@ -219,17 +222,23 @@ class Traffic:
         """Publish ``count`` messages from each publisher, wait until all are consumed, and return their number."""
         self._published += count
         deadline_s = self._world.deadline()
-        for publisher in self._publishers:
-            publisher.publish(count)
+        for number, publisher in enumerate(self._publishers):
+            self._world.loop.call_later(number % PUBLISHER_PHASES * DELAY_S / 4, publisher.publish, count)
         deliveries = self._published * len(self._publishers) * self._copies
         while self._delivered < deliveries or any(
             publisher.confirmed < self._published for publisher in self._publishers
         ):
             assert self._world.loop.now < deadline_s, f"{self._delivered} of {deliveries} deliveries arrived"
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(DELAY_S)
         await asyncio.sleep(0.1)  # The acks and the followers' work also belong to these messages.
         assert self._delivered == deliveries, f"{self._delivered} deliveries instead of {deliveries}"
         return count * len(self._publishers)
+
+
+async def _sleep_until(when_s: float) -> None:
+    is_due = asyncio.Event()
+    asyncio.get_running_loop().call_at(when_s, is_due.set)
+    await is_due.wait()
 
 
 @dataclass(frozen=True)
@@ -246,9 +255,9 @@ class Workload:
         await self.set_up(traffic)
         await world.until(world.is_in_sync, "all replicas are in sync")
         assert world.loop.now < START_AT_S - 0.5, f"the setup took {world.loop.now:.1f} s; raise START_AT_S"
-        await asyncio.sleep(START_AT_S - 0.5 - world.loop.now)
+        await _sleep_until(START_AT_S - 0.5)
         await traffic.transfer(self.messages_per_publisher // 10)
-        await asyncio.sleep(START_AT_S - world.loop.now)
+        await _sleep_until(START_AT_S)
         with measuring:
             return await traffic.transfer(self.messages_per_publisher)
 
@@ -256,7 +265,7 @@ class Workload:
 WORKLOADS: Final = {
     "one-queue": Workload(lambda traffic: traffic.set_up_shared_clients(1, window=500), 3000),
     "30-queues-awaited": Workload(lambda traffic: traffic.set_up_pairs(30), 15),
-    "100-queues": Workload(lambda traffic: traffic.set_up_shared_clients(100, window=500), 500),
+    "100-queues": Workload(lambda traffic: traffic.set_up_shared_clients(100, window=500), 498),
     "fan-out": Workload(lambda traffic: traffic.set_up_fan_out(20), 25),
     "mqtt-qos1": Workload(lambda traffic: traffic.set_up_mqtt(5), 200),
 }
