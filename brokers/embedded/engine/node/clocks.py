@@ -29,6 +29,11 @@ def boot_time_ns() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
+def monotonic_s() -> float:
+    """Return the seconds of a clock that cannot be set, and that keeps running while the machine is suspended."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) / 1e9
+
+
 class RunningTime:
     """The seconds for which this process has been running as of the last tick, excluding pauses.
 

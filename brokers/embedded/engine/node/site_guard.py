@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.metadata.events import Event, SiteChanged
 from brokers.embedded.engine.core.metadata.replicated_definitions import affects_standby
 from brokers.embedded.engine.core.metadata.site import Site
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.node.clocks import boot_time_ns
+from brokers.embedded.engine.node.clocks import monotonic_s
 
 LAG_EXCEEDED = "the standby site has not acknowledged within the lag limit"
 CONNECTED_WITHIN_S = 3.0
@@ -30,11 +30,6 @@ REFUSE_CLIENTS_AFTER_S = 60.0
 """A primary that the lag limit has blocked for this long refuses clients, so that they try the other site."""
 CHECKPOINT_INTERVAL_S = 5.0
 """The interval for sending link checkpoints to the standby. Each makes it read all definitions again."""
-
-
-def monotonic_s() -> float:
-    """Return the seconds of a clock that cannot be set, and that keeps running while the machine is suspended."""
-    return boot_time_ns() / 1e9
 
 
 class SiteGuard:

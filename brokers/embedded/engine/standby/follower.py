@@ -34,8 +34,8 @@ from brokers.embedded.engine.core.queue.source_entries import TERM_START, Cursor
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.standby.replication import can_replicate, replicate
 from brokers.embedded.engine.management.confirmed_reads import iter_yielding
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
-from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 from brokers.embedded.engine.standby.base_snapshot import BaseSnapshotCopy
 from brokers.embedded.engine.standby.client import SiteClient

@@ -40,12 +40,13 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.core.standby.leader import prepare_leader
 from brokers.embedded.engine.hosts import host_and_port
 from brokers.embedded.engine.management.log_source import LogSource
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.cluster.machines import INVITATION_TTL_S
 from brokers.embedded.engine.node.cluster.snapshots import Snapshots
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.local_node import Credentials
 from brokers.embedded.engine.node.scheduler import TICK_S
-from brokers.embedded.engine.node.site_guard import CONNECTED_WITHIN_S, monotonic_s
+from brokers.embedded.engine.node.site_guard import CONNECTED_WITHIN_S
 from brokers.embedded.engine.standby.base import SiteComponent
 from brokers.embedded.engine.standby.client import SiteClient, parse_address
 from brokers.embedded.engine.standby.follower import CLOCK_TOLERANCE_MS, Follower, add_site_state

@@ -17,8 +17,8 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.management.base import LeaderQueue
 from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.management.log_source import LogSource, Reader
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
-from brokers.embedded.engine.node.site_guard import monotonic_s
 from brokers.embedded.engine.standby.base import SiteComponent
 
 MAX_ENTRIES_PER_POLL: Final = 2000

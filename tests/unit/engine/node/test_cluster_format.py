@@ -23,6 +23,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import NodeInfo
 from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.node import site_guard
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.cluster import directory, membership
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from brokers.embedded.engine.node.cluster.startup import Startup
@@ -120,7 +121,7 @@ def test_standby_does_not_raise_its_format_on_an_old_report(age_s: float, limit:
     metadata.state.site = Site(role="standby", key="key")
     guard = site_guard.SiteGuard(metadata)
     report = site_pair.describe(Site(), "other", "other", NEWEST_FORMAT, 0, (), NEXT_FORMAT)
-    guard.contact = report, site_guard.monotonic_s() - age_s, "key"
+    guard.contact = report, monotonic_s() - age_s, "key"
     assert guard.limit_format(NEXT_FORMAT) == limit
 
 

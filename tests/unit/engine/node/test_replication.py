@@ -13,7 +13,7 @@ import pytest
 from brokers.embedded.engine.core.raft.multi import Committed, MultiRaft, Ready
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry, Snapshot
 from brokers.embedded.engine.node.cluster.peers import Peers
-from brokers.embedded.engine.node.cluster.replication import Replication, StateMachines
+from brokers.embedded.engine.node.cluster.replication import DEFERRED_APPLY_TICKS, Replication, StateMachines
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 
 
@@ -78,3 +78,30 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
     replication.tick(0.0)
     assert not replication.has_work
     replication.turn(peers, machines, float("inf"))  # Fails if it applies an entry: ``machines`` is None.
+
+
+@pytest.mark.parametrize(("group_count", "first_tick_count"), [(DEFERRED_APPLY_TICKS, 4), (40, 10)])
+def test_busy_followers_take_turns_and_all_apply_within_one_cycle(
+    replication: Replication, group_count: int, first_tick_count: int
+) -> None:
+    groups = range(1, group_count + 1)
+    ready = [Ready(0, [], [], [], [Committed(group, 1, 1) for group in groups], [], [])]
+    replication.multi = cast(
+        MultiRaft,
+        SimpleNamespace(
+            has=lambda group: True,
+            is_leader=lambda group: False,
+            tick=lambda now: None,
+            take_ready=lambda: ready.pop() if ready else None,
+        ),
+    )
+    replication.log.append([Entry(group, 1, 1, KIND_DATA, b"") for group in groups], 0)
+    applied: list[int] = []
+    machines = cast(StateMachines, SimpleNamespace(on_entries=lambda group, entries: applied.append(group)))
+    counts = []
+    for _ in range(1 + DEFERRED_APPLY_TICKS):
+        replication.turn(cast(Peers, None), machines, float("inf"))
+        counts.append(len(applied))
+        replication.tick(0.0)
+    assert counts[:2] == [0, first_tick_count]
+    assert sorted(applied) == list(groups)

@@ -12,6 +12,7 @@ from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION
 from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.queue.settings import BreakerRules, GateRules, QueueSettings
+from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_settlements import MAX_DELAYED_ACKS
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK_INTERVAL_MS
@@ -187,3 +188,22 @@ def test_a_transaction_ends_with_its_queue(crashed: bool) -> None:
     proxy.on_queue_closed(crashed=crashed)
     proxy.commit_settlements(results.append)
     assert results == [not crashed] * 2
+
+
+@pytest.mark.parametrize(
+    ("message_count", "outcome", "settings", "needs_pump"),
+    [
+        (1, Outcome.ACK, QueueSettings(), False),
+        (2, Outcome.ACK, QueueSettings(), True),
+        (1, Outcome.REQUEUE, QueueSettings(), True),
+        (1, Outcome.REJECT, QueueSettings(), True),
+        (1, Outcome.ACK, QueueSettings(single_active=True), True),
+    ],
+)
+def test_an_ack_needs_no_delivery_attempt_in_a_plain_queue_without_ready_messages(
+    message_count: int, outcome: Outcome, settings: QueueSettings, needs_pump: bool
+) -> None:
+    leader = Scene(1, message_count, settings).world.leader
+    assert leader is not None
+    leader.receive(2, message := m.Settle(1, 1, 1, outcome, [(0, 1)]))
+    assert leader.needs_pump_after(message) == needs_pump

@@ -63,14 +63,12 @@ def test_settlements_wait_for_the_in_flight_entry() -> None:
     assert len(turns.world.log) == before + 1
 
 
-def test_settlements_of_all_queues_are_due_at_the_same_time() -> None:
-    due_times = set()
-    for now in (1001, 1005, 1009):
-        turns = primed_queue()
+def test_later_settlements_do_not_postpone_the_oldest_one() -> None:
+    turns = primed_queue()
+    for number, now in enumerate((1015, 1025), 1):
         turns.now = now
-        get_and_ack(turns, 1)
-        due_times.add(turns.leader.due)
-    assert due_times == {1000 + ACK_INTERVAL_MS}
+        get_and_ack(turns, number)
+        assert turns.leader.due == 1015 + ACK_INTERVAL_MS
 
 
 def test_due_settlements_are_written_together_with_other_entries() -> None:

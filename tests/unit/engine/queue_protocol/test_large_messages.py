@@ -5,13 +5,14 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import accumulate
 
 import pytest
 
 from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.peer_stream import Content, Inbox, Outbox
-from brokers.embedded.engine.core.queue.entries import EntryMessages, split_view
+from brokers.embedded.engine.core.queue.entries import EntryMessages, encode_batch, message_prefix, split_view
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.codec import decode, encode
@@ -75,3 +76,26 @@ def test_large_message_is_copied_at_most_once_per_hop() -> None:
         ((_, _, ends, data),) = arrived.pieces
         ((route, _, body),) = split_view(ends, data)
     assert (route, body) == (b"\x00\x01q", BODY)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "count", "is_view"),
+    [
+        ([128 << 10], 1, True),
+        ([128 << 10] * 4, 4, True),
+        ([1024] * 400, 400, False),
+        ([128 << 10, MEGABYTE], 1, False),
+    ],
+)
+def test_large_bodies_are_not_copied_unless_a_view_would_retain_much_more(
+    sizes: list[int], count: int, is_view: bool
+) -> None:
+    parts = [message_prefix(b"", b"") + bytes(size) for size in sizes]
+    batch = encode_batch(1, 1, list(accumulate(map(len, parts))), parts)
+    ends, data = EntryMessages(batch).view(0, count)
+    assert isinstance(data, memoryview) == is_view
+    (arrived,) = decode(*transmit(encode(m.Deliver(1, 1, [(0, False, ends, data)]))))
+    assert isinstance(arrived, m.Deliver)
+    bodies = [body for _, _, body in split_view(*arrived.pieces[0][2:])]
+    assert bodies == [bytes(size) for size in sizes[:count]]
+    assert not is_view or isinstance(bodies[0], memoryview)

@@ -65,6 +65,8 @@ MESSAGE_OVERHEAD_BYTES = 64
 """The approximate size of a message excluding its body."""
 ZERO_COPY_BYTES: Final = 1 << 20
 """Data larger than this is passed as a memoryview, because copying it would be too slow."""
+ZERO_COPY_MESSAGE_BYTES: Final = 64 << 10
+"""So are messages of this mean size. For smaller ones, slicing a memoryview costs more than the copy."""
 BATCH_OFFSET: Final = _STAMP_HEADER.size
 TABLE_OFFSET: Final = _STAMP_HEADER.size + _BATCH_HEADER.size
 RETRY_FLAG: Final = 0x0001
@@ -282,12 +284,9 @@ class EntryMessages:
     def view(self, first: int, end: int) -> tuple[list[int], bytes | memoryview]:
         """Return the end offsets and bytes of messages [first, end) like ``slice``, without copying large data."""
         base_offset = self.ends[first - 1] if first else 0
-        if self.ends[end - 1] - base_offset <= ZERO_COPY_BYTES:
-            return self.slice(first, end)
-        ends = [stop - base_offset for stop in self.ends[first:end]]
-        return ends, slice_or_view(
-            self.payload, self.start + base_offset, self.start + base_offset + ends[-1]
-        )
+        ends = self.ends[first:end]
+        data = slice_or_view(self.payload, self.start + base_offset, self.start + ends[-1], end - first)
+        return ([stop - base_offset for stop in ends] if base_offset else list(ends)), data
 
     def message(self, index: int) -> tuple[bytes, bytes, bytes | memoryview]:
         """Return (route, header, body) of the entry's message number ``index``."""
@@ -349,9 +348,14 @@ def decode_move(payload: bytes) -> tuple[Run, list[tuple[int, int, int]]]:
     return (low, high), runs
 
 
-def slice_or_view(data: bytes, start: int, end: int) -> bytes | memoryview:
-    """Return ``data[start:end]``, as a memoryview if it is large."""
-    return memoryview(data)[start:end] if end - start > ZERO_COPY_BYTES else data[start:end]
+def slice_or_view(data: bytes, start: int, end: int, message_count: int) -> bytes | memoryview:
+    """Return the messages in ``data[start:end]``, as a memoryview if they are large."""
+    size = end - start
+    # A view retains all of ``data``, but its holder is charged only for ``size``.
+    is_large = size > ZERO_COPY_BYTES or (
+        size > message_count * ZERO_COPY_MESSAGE_BYTES and 2 * size > len(data)
+    )
+    return memoryview(data)[start:end] if is_large else data[start:end]
 
 
 def split_messages(ends: Sequence[int], data: bytes) -> list[tuple[bytes, bytes, bytes]]:

@@ -90,7 +90,7 @@ def _decode_pieces(data: bytes, rest: bytes) -> tuple[int, int, int, list[m.Piec
         offset += _PIECE_HEADER.size
         ends = list(unpack_from(f">{number}I", data, offset))
         offset += 4 * number
-        pieces.append((first, redelivered, ends, slice_or_view(data, offset, offset + size)))
+        pieces.append((first, redelivered, ends, slice_or_view(data, offset, offset + size, number)))
         offset += size
     if offset != len(data):
         raise ValueError(

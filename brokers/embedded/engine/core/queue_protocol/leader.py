@@ -39,7 +39,7 @@ from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRe
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.queue_commands import QueueCommands
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, UnjournaledEvents
-from brokers.embedded.engine.core.queue_protocol.settlements import Settlements
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK, Settlements
 from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
 
 
@@ -241,6 +241,17 @@ class QueueLeader:
             self.defer(node, message)
         else:
             self._dispatch(node, message)
+
+    def needs_pump_after(self, message: m.Message) -> bool:
+        """Return whether ``pump`` may have work because ``message`` was just received."""
+        if isinstance(message, m.Publish):
+            return not self.limits.accepts_all_publishes
+        if not isinstance(message, m.Settle) or message.outcome != ACK or self._backlog:
+            return True
+        # In a plain queue, an ack only returns credit, which is of no use until a message is ready.
+        dispatcher = self.dispatcher
+        is_plain = dispatcher.recipients is None and self.limits.settings.is_independent_of_acks
+        return dispatcher.ready > 0 or dispatcher.is_gated or not is_plain
 
     def defer(self, node: int, message: m.Message) -> None:
         """Queue a queue protocol message for ``pump`` to handle later. Subsequent messages wait behind it."""

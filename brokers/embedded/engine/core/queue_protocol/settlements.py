@@ -28,10 +28,9 @@ MAX_RETURNS_PER_ITERATION = 4096
 MAX_RUNS_PER_ENTRY: Final = 1024
 """Maximum number of position ranges in one log entry that removes messages."""
 ACK_INTERVAL_MS: Final = 20
-"""Acks are proposed at multiples of this interval.
+"""Acks are proposed when the oldest has waited this long, or with the next tick after that.
 
-Only a transaction waits for them, and acking messages one by one would otherwise cost a consensus round each. The
-alignment lets all queues of a node share one round.
+Only a transaction waits for them, and acking messages one by one would otherwise cost a consensus round each.
 """
 MAX_PENDING_ACKS = 256
 """This many acks do not wait for the interval, which bounds the redeliveries after a crash."""
@@ -225,13 +224,13 @@ class Settlements:
         if not self.pending:
             return False
         if not self.acks_due:
-            self.acks_due = now - now % ACK_INTERVAL_MS + ACK_INTERVAL_MS
+            self.acks_due = now + ACK_INTERVAL_MS
         if self._outbox.last_index > self._state.applied and not piggyback:
             return False
         if is_urgent or self._pending_ack_count >= MAX_PENDING_ACKS:
             return True
         # In a queue with few messages, the acks would otherwise mostly need a consensus round of their own.
-        if piggyback and now - self._taken_at >= ACK_INTERVAL_MS:
+        if piggyback and now - self._taken_at >= 2 * ACK_INTERVAL_MS:
             return True
         return now >= self.acks_due or len(self.pending) > 1 or SettleOutcome.ACK not in self.pending
 

@@ -660,7 +660,7 @@ class Group:
         """Send the commit index with the next heartbeat, unless an append delivers it first."""
         # A heartbeat has no consistency check, so it may not advance a follower beyond its matchIndex.
         if progress.commit_index < min(self.commit_index, progress.match_index):
-            self.context.peer(progress.node).commit_updates[self.id] = None
+            progress.peer.commit_updates[self.id] = None
 
     def on_append_response(self, node: int, message: AppendEntriesResponse) -> None:
         """Update a follower's progress from its response to AppendEntries (5.3)."""
@@ -713,7 +713,7 @@ class Group:
         progress = self.progress.get(node) if self.role is Role.LEADER else None
         if progress is None:
             return None
-        known_boot = self.context.peer(node).boot
+        known_boot = progress.peer.boot
         # The disk may since have lost entries that an earlier process acknowledged.
         return progress if known_boot in (0, boot) else None
 

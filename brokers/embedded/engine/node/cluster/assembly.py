@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Event
 from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.node.clocks import SteadyClock, boot_time_ns
+from brokers.embedded.engine.node.clocks import SteadyClock, monotonic_s
 from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
 from brokers.embedded.engine.node.cluster.locator import PeerLocator
 from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder, metadata_log_status
@@ -89,7 +89,7 @@ class ClusterAssembly:
         lease = TopologyLease(
             me.id,
             send=lambda node, frame: peers.send(node, LEASE, [frame]),
-            clock=lambda: boot_time_ns() / 1e9,
+            clock=monotonic_s,
             log_status=partial(metadata_log_status, replication),
             members=lambda: metadata.state.nodes.keys(),
         )

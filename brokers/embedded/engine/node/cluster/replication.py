@@ -51,6 +51,8 @@ RAFT_SETTINGS = Settings(low_latency_groups=frozenset({METADATA_GROUP}))
 APPLY_BATCH_BYTES = 64 << 10
 MAX_EARLY_GROUPS: Final = 256
 """Maximum number of unknown groups whose messages are buffered until this node has applied their creation."""
+DEFERRED_APPLY_TICKS: Final = 4
+"""If more follower replicas than this have entries to apply, they take turns in a cycle of this many ticks."""
 RELEASE_BATCH_SIZE = 32
 """Maximum number of groups that one call of ``Replication.release`` visits."""
 PEER_GRACE_TICKS: Final = 25
@@ -146,7 +148,7 @@ class Replication:
         self._unapplied: dict[int, tuple[int, int]] = {}
         """The (first, last) indexes of the committed but unapplied entries, by group."""
         self._deferred: dict[int, tuple[int, int]] = {}
-        """Committed entries of follower replicas, applied on the next tick.
+        """Committed entries of follower replicas, applied within ``DEFERRED_APPLY_TICKS``.
 
         No client waits for them, and a batch costs little more than one entry.
         """
@@ -410,7 +412,8 @@ class Replication:
         if self._ticks == PEER_GRACE_TICKS:
             self._awaited_peers.clear()
         self.multi.tick(now)
-        for group in list(self._deferred):
+        period = DEFERRED_APPLY_TICKS if len(self._deferred) > DEFERRED_APPLY_TICKS else 1
+        for group in [group for group in self._deferred if not (group + self._ticks) % period]:
             self._queue_for_apply(group, *self._deferred.pop(group))
 
     def turn(self, peers: Peers, state_machines: StateMachines, deadline: float) -> None:

@@ -346,8 +346,7 @@ class Queues:
                     leader.receive(node, message)
                 except Exception as error:
                     report_queue_fault(group, error, self._on_fault)
-                is_plain_publish = isinstance(message, m.Publish) and leader.limits.accepts_all_publishes
-                self.schedule_leader(replica, needs_pump=not is_plain_publish)
+                self.schedule_leader(replica, needs_pump=leader.needs_pump_after(message))
             return
         if isinstance(message, m.Hello):
             announced = self._records[group]

@@ -95,7 +95,7 @@ class QueueReplica:
         """The value of ``MultiRaft.suspicion_count`` when this node's term as leader began."""
         self.dirty = False
         self.needs_pump = False
-        """False if only publishes have arrived since the leader last ran, so that it has nothing new to deliver."""
+        """False if the leader has nothing new to deliver since it last ran (see ``needs_pump_after``)."""
         self.is_applying = False
         """True while an entry is being applied, when a fault would leave the state half changed."""
         self.failover: LeaderChange | None = None
