@@ -33,7 +33,7 @@ def test_calls_per_message_match_the_baseline() -> None:
 def test_a_planted_regression_fails_and_is_named() -> None:
     output = count_calls("--only", "one-queue", "--bug", "publish_batches_are_small", status=1)
     assert "FAILED: remove the new cost" in output
-    assert "ProxyPublishes.close_batch" in output or "QueueLeader" in output
+    assert "storage/batch:frame_batch" in output
 
 
 @pytest.mark.extended
