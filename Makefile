@@ -22,7 +22,7 @@ help:
 	@echo "make test-integration  run the slower tests, with real clusters, a browser and RabbitMQ; .ci/run adds make test and make lint"
 	@echo "make release-check  run every check, with fresh seeds (hours, resumable); ARGS=--help lists options"
 	@echo "make lint   run the linters"
-	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about 40 minutes) and update docs/performance.md; BENCH_ARGS=--help lists options"
+	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues and 200 open browsers"
 	@echo "make compile  copy the checkout to build/compiled and compile its engine; needs a C compiler"
@@ -145,7 +145,7 @@ lint-imports: $(VENV)/.dev-installed
 lint-templates: $(VENV)/.dev-installed
 	$(BIN)/djlint templates --lint --quiet
 
-bench: rabbitmq
+bench: rabbitmq $(ASSETS) $(TRANSLATIONS)
 	@sh requirements/conda-forge.sh $(VENV)/mosquitto mosquitto
 	$(BIN)/python -m tests.bench $(BENCH_ARGS)
 

@@ -122,9 +122,12 @@ nav:
       - security.md
       - masking.md
       - performance.md
+      - benchmark-results.md
+      - benchmark-sweeps.md
   - Contributing:
       - contributing.md
       - testing.md
+      - benchmarks.md
       - developing-operations.md
       - developing-pages.md
       - broker.md

@@ -1,4 +1,4 @@
-"""``make bench``: measure mqconsole beside RabbitMQ, and write the results into docs/performance.md.
+"""``make bench``: measure mqconsole beside RabbitMQ, and write the results into the documentation.
 
 A run replaces the stored results of the rows and sweeps that it measures, and keeps the others. It exits with
 status 1 if mqconsole fails in a table row, but not if it misses a target.
@@ -31,7 +31,20 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--only", nargs="+", default=[], choices=runner.SELECTORS, metavar="NAME", help=f"any of: {names}")
     add("--runs", type=int, default=3, help="runs of each table row (default: %(default)s)")
     add("--builds", nargs="+", default=[], choices=results.BUILDS, help="builds of mqconsole (default: both)")
-    add("--interpreted-runs", type=int, metavar="N", help="max runs of each row for the interpreted build")
+    add(
+        "--interpreted-runs",
+        type=int,
+        default=1,
+        metavar="N",
+        help="max runs of the interpreted build, if the compiled one is measured too (default: %(default)s)",
+    )
+    add("--best-case", action="store_true", help="new clusters without a console, and clients on the leaders")
+    add(
+        "--settle",
+        type=float,
+        default=Limits.settle_s,
+        help="seconds of traffic before a measurement with several queues (default: %(default)s)",
+    )
     add(
         "--seconds", type=float, default=Limits.seconds, help="length of a measurement (default: %(default)s)"
     )
@@ -41,8 +54,8 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--max-point", type=int, default=math.inf, help="omit the points of a sweep above this value")
     add("--standby-scale", type=float, default=1.0, help="factor for the standby rows' rate and queues")
     add("--no-rabbitmq", action="store_true", help="measure only mqconsole")
-    add("--output", type=Path, default=PROJECT_ROOT / "docs", help="directory of the results (default: docs)")
-    add("--render", action="store_true", help="measure nothing; write the page from the stored results")
+    add("--output", type=Path, default=report.DOCS, help="directory of the results (default: docs)")
+    add("--render", action="store_true", help="measure nothing; write the pages from the stored results")
     options = parser.parse_args(arguments)
     if options.runs < 1 or options.seconds <= 0:
         parser.error(f"--runs and --seconds must be positive, not {options.runs} and {options.seconds:g}")
@@ -60,6 +73,7 @@ def describe_conditions(limits: Limits, *, has_rabbitmq: bool) -> dict[str, str]
         "Python": platform.python_version(),
         "RabbitMQ": rabbitmq.REFERENCE.exact_version() if has_rabbitmq else "not measured",
         "Measurement": f"{limits.seconds:g} s after a warm-up of {limits.warmup_s:.2g} s",
+        "Settle phase": f"{limits.settle_s:g} s",
         "Setup limit": f"{limits.setup_s:g} s",
         **({} if limits.standby_scale == 1 else {"Scale of the standby rows": f"{limits.standby_scale:g}"}),
     }
@@ -73,7 +87,9 @@ def measure(options: argparse.Namespace, path: Path) -> results.Results:
     # The generator needs a descriptor for each connection, and so do the brokers, which inherit the limit.
     _, max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_descriptors, 65_536), max_descriptors))
-    limits = Limits(options.seconds, options.setup_limit, standby_scale=options.standby_scale)
+    limits = Limits(
+        options.seconds, options.setup_limit, standby_scale=options.standby_scale, settle_s=options.settle
+    )
     brokers = [*builds.select(options.builds), *[results.RABBITMQ] * has_rabbitmq]
     if mqtt.MOSQUITTO_PROGRAM and not options.no_rabbitmq:
         brokers.append(results.MOSQUITTO)
@@ -88,7 +104,13 @@ def measure(options: argparse.Namespace, path: Path) -> results.Results:
     )
     stored = results.load(path)
     conditions = describe_conditions(limits, has_rabbitmq=has_rabbitmq)
-    return runner.run(steps, limits, conditions, lambda new: results.save(results.merge(stored, new), path))
+    return runner.run(
+        steps,
+        limits,
+        conditions,
+        lambda new: results.save(results.merge(stored, new), path),
+        is_best_case=options.best_case,
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -104,12 +126,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report.render_targets(shown),
     ]
     print("", *filter(None, tables), sep="\n\n")
-    print(f"\nWrote {path} and {options.output / report.PAGE_FILE}")
+    print(f"\nWrote {path} and the pages in {options.output}")
     rows = [case for cases in SECTIONS.values() for case in cases if case.key in measured]
     return int(any(measured[case.key].error(build) for case in rows for build in results.BUILDS))
 
 
 if __name__ == "__main__":
-    # Clean up as after Ctrl-C, because a suspended cluster cannot exit with its parent.
+    # Clean up as after Ctrl-C, because a frozen node cannot exit with its parent.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     sys.exit(main())

@@ -7,11 +7,30 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
-from tests.bench import delivery_rate, message_groups, mqtt, noisy_neighbor, shovel, standby
-from tests.bench.deployments import Starter, on_five_nodes, on_loopback, with_shovel_plugin
+from tests.bench import (
+    celery_tasks,
+    delivery_rate,
+    idle,
+    message_groups,
+    mqtt,
+    noisy_neighbor,
+    rpc,
+    shovel,
+    standby,
+)
+from tests.bench.deployments import Starter, on_loopback
 from tests.bench.machines import ROUND_TRIP_MS, on_machines
 from tests.bench.results import BROKERS, BUILDS, CLASSIC, DISK, MOSQUITTO, RABBITMQ, Metrics
-from tests.bench.workloads import Trial, Workload, measure_outage, measure_queue_churn, measure_traffic
+from tests.bench.workloads import (
+    RECOVERY_PHASES,
+    RECOVERY_SETTLE_PHASES,
+    Trial,
+    Workload,
+    measure_outage,
+    measure_queue_churn,
+    measure_recovery,
+    measure_traffic,
+)
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -24,6 +43,8 @@ MAX_WINDOW_BYTES: Final = 32 * MIB
 MIN_P99_SAMPLES: Final = 500
 MIN_P99_S: Final = 6
 """A p99 with a target is measured for at least this long, because one stall delays many consecutive samples."""
+LONG_P99_S: Final = 15
+"""The same for the points that the performance page shows. It covers several rounds of periodic work."""
 
 
 @dataclass(frozen=True)
@@ -47,14 +68,20 @@ class Case:
     targets: Sequence[Target] = ()
     """Alternatives: the row meets its target if it meets one of them."""
     subjects: Sequence[str] = BROKERS
-    starter: Starter = on_loopback
+    starter: Starter | None = None
+    """Starts a special cluster, which is the best case. Other rows use the setup that the run selects."""
+    nodes: int = 3
     needs_new_cluster: bool = False
-    """Run on a cluster that was never suspended, because a pause changes both brokers' failure detection."""
+    """Run on a cluster of its own, because the measurement needs new processes, or damages the cluster."""
+    measures_both_builds: bool = False
+    """If False, the interpreted build is measured only by a run without the compiled one."""
     is_sequential: bool = False
     """True if one client waits for each reply, so the rate shows its latency, not the cluster's capacity."""
     max_runs: int | None = None
     phases: float = 1
     """The number of timed measurements in one run, for the estimate of the remaining time."""
+    settle_phases: float = 0
+    """The time that depends on the length of the settle phase, as a multiple of it, for the same estimate."""
     setup_s: float = 0
     """The expected time for everything else, for the same estimate."""
     notes: Mapping[str, str] = field(default_factory=dict)
@@ -75,8 +102,16 @@ def _spread(queues: int) -> Workload:
 _AWAITED: Final = Workload(window=1, prefetch=10, acks_each=True)
 _latency: Final = partial(measure_traffic, workload=Workload(), saturates=False, paced_rate=1000)
 
+_HUNDRED_QUEUES: Final = replace(_spread(100), retains_queues=False)
+
 TABLE: Final = (
-    Case("window", "1 publisher, 1 consumer, window 500", _throughput(Workload()), targets=[Target(5)]),
+    Case(
+        "window",
+        "1 publisher, 1 consumer, window 500",
+        _throughput(Workload()),
+        targets=[Target(5)],
+        measures_both_builds=True,
+    ),
     Case(
         "awaited",
         "Each confirm awaited, each message acked",
@@ -87,35 +122,38 @@ TABLE: Final = (
     ),
     Case(
         "50-clients",
-        "50 publishers that await each confirm, 50 consumers, prefetch 1",
+        "50 awaiting publishers, 50 consumers, prefetch 1",
         _throughput(replace(_AWAITED, publishers=50, consumers=50, prefetch=1)),
         targets=[Target(3)],
-        setup_s=1,
+        measures_both_builds=True,
+        setup_s=0.5,
     ),
     Case(
         "30-queues",
-        "30 queues, one such pair each",
+        "30 queues, each confirm awaited",
         _throughput(replace(_AWAITED, queues=30, publishers=30, consumers=30, prefetch=1)),
-        targets=[Target(3)],
-        setup_s=2,
+        targets=[Target(2.5)],
+        measures_both_builds=True,
+        settle_phases=1,
     ),
     Case(
         "100-queues",
         "100 queues, window 500",
-        _throughput(replace(_spread(100), retains_queues=False)),
+        _throughput(_HUNDRED_QUEUES),
         targets=[Target(4)],
-        setup_s=2,
+        measures_both_builds=True,
+        settle_phases=1,
     ),
     Case(
         "fanout",
-        "Publishes that fan out to 20 queues, each confirm awaited",
+        "Fan-out to 20 queues, each confirm awaited",
         _throughput(replace(_AWAITED, queues=20, consumers=20, is_fanout=True)),
-        targets=[Target(3)],
-        setup_s=1,
+        targets=[Target(2.5)],
+        settle_phases=1,
     ),
     Case(
-        "exclusive",
-        "Declare and delete an exclusive queue",
+        "exclusive-queue",
+        "Declare, use and delete an exclusive queue",
         measure_queue_churn,
         targets=[Target(3)],
         is_sequential=True,
@@ -136,17 +174,58 @@ TABLE: Final = (
         "A shovel moves a backlog between two queues",
         shovel.measure,
         targets=[Target(1)],
-        starter=with_shovel_plugin,
         setup_s=8,
     ),
-    # After the latency rows, because the disk stalls for seconds after the gigabytes that this row writes.
     Case(
         "64-kib",
         "64 KiB messages",
         _throughput(Workload(LARGE_MESSAGE_BYTES)),
         targets=[Target(1.5), Target(0.8, DISK)],
         subjects=(*BROKERS, DISK),
+        measures_both_builds=True,
         setup_s=1,
+    ),
+)
+
+APPLICATIONS: Final = (
+    Case("celery", "Celery tasks (`acks_late`, confirms)", celery_tasks.measure_throughput, setup_s=4),
+    Case("rpc", "RPC round trips with a reply queue", rpc.measure, is_sequential=True, setup_s=1),
+    Case(
+        "celery-reconnect",
+        "Reconnection of a Celery worker with native delays",
+        celery_tasks.measure_reconnect,
+        "reconnect_ms",
+        [Target(0.5, is_max=True)],
+        max_runs=1,
+        phases=0,
+        setup_s=10,
+    ),
+)
+
+FAILURES: Final = (
+    Case(
+        "after-failover",
+        "100 queues, one minute after a failover, relative to before",
+        partial(measure_recovery, workload=_HUNDRED_QUEUES),
+        "relative_percent",
+        [Target(90, None)],
+        subjects=BUILDS,
+        max_runs=1,
+        phases=1.5 * RECOVERY_PHASES,
+        settle_phases=1 + RECOVERY_SETTLE_PHASES,
+        setup_s=5,
+        notes={"before_rate": "before", "after_rate": "after"},
+    ),
+    Case(
+        "celery-faults",
+        "Longest pause of Celery workers during node failures",
+        celery_tasks.measure_faults,
+        "gap_ms",
+        needs_new_cluster=True,
+        max_runs=1,
+        settle_phases=celery_tasks.FAULTS,
+        setup_s=10,
+        notes={"worker_gap_ms": "of a single worker", "resumed_count": "workers that resumed, of 3"},
     ),
     Case(
         "frozen-leader",
@@ -156,6 +235,39 @@ TABLE: Final = (
         [Target(400, None, is_max=True)],
         needs_new_cluster=True,
         phases=2,
+    ),
+)
+
+_idle_case: Final = partial(
+    Case, metric="cpu_percent", targets=[Target(3, None, is_max=True)], needs_new_cluster=True, max_runs=1
+)
+
+IDLE: Final = (
+    _idle_case(
+        "mqtt-idle",
+        f"CPU use with {idle.CONNECTIONS:,} idle MQTT connections",
+        mqtt.measure_idle,
+        subjects=(*BROKERS, MOSQUITTO),
+        phases=idle.PHASES,
+        setup_s=20,
+    ),
+    _idle_case(
+        "amqp-idle",
+        f"CPU use with {idle.CONNECTIONS:,} idle AMQP connections",
+        idle.measure_amqp_connections,
+        phases=0.75 * idle.HEARTBEAT_PHASES,
+        setup_s=30,
+        notes={"connection_count": "connections"},
+    ),
+    _idle_case(
+        "idle-queues",
+        f"CPU use with {idle.QUEUES:,} idle queues",
+        idle.measure_queues,
+        subjects=BUILDS,
+        needs_new_cluster=False,
+        phases=idle.PHASES,
+        settle_phases=idle.QUEUE_SETTLE_PHASES,
+        setup_s=20,
     ),
 )
 
@@ -203,7 +315,7 @@ FEATURES: Final = (
     ),
 )
 
-_standby_case: Final = partial(Case, subjects=BUILDS, needs_new_cluster=True, setup_s=5)
+_standby_case: Final = partial(Case, subjects=BUILDS, starter=on_loopback, needs_new_cluster=True, setup_s=5)
 
 STANDBY: Final = (
     _standby_case(
@@ -250,7 +362,7 @@ STANDBY: Final = (
     ),
 )
 
-_mqtt_case: Final = partial(Case, subjects=(*BROKERS, MOSQUITTO), starter=mqtt.with_mqtt)
+_mqtt_case: Final = partial(Case, subjects=(*BROKERS, MOSQUITTO))
 
 MQTT: Final = (
     _mqtt_case(
@@ -273,11 +385,7 @@ MQTT: Final = (
         )
         for title, metric, notes in (
             ("Memory for each idle MQTT connection", "connection_kb", {"connection_count": "connections"}),
-            (
-                "The same with one subscription",
-                "subscriber_kb",
-                {"cpu_percent": "share of one core while idle"},
-            ),
+            ("The same with one subscription", "subscriber_kb", {}),
         )
     ),
     _mqtt_case(
@@ -288,10 +396,11 @@ MQTT: Final = (
         [Target(30_000, None, is_max=True)],
         subjects=BROKERS,
         needs_new_cluster=True,
+        max_runs=1,
         setup_s=30,
         notes={
             "delivery_ms": "until each has received a message",
-            "election_count": "queues that elect a leader",
+            "started_election_count": "elections",
         },
     ),
 )
@@ -321,6 +430,9 @@ NOISY_NEIGHBOR: Final = tuple(
 
 SECTIONS: Final = {
     "table": TABLE,
+    "applications": APPLICATIONS,
+    "failures": FAILURES,
+    "idle": IDLE,
     "mqtt": MQTT,
     "noisy-neighbor": NOISY_NEIGHBOR,
     "features": FEATURES,
@@ -339,8 +451,12 @@ class Sweep:
     points: Sequence[int]
     workload: Callable[[int], Workload]
     setup_s_per_unit: float = 0
-    starter: Starter = on_loopback
-    p99_targets: Sequence[Target] = ()
+    nodes: int = 3
+    needs_new_cluster: bool = False
+    p99_points: Sequence[int] = ()
+    """The points at which the p99 confirm latency should be no higher than RabbitMQ's."""
+    headline: tuple[int, str] | None = None
+    """One of those points that the performance page shows, and its title."""
 
     @property
     def is_cumulative(self) -> bool:
@@ -350,15 +466,20 @@ class Sweep:
     def case(self, point: int) -> Case:
         workload = self.workload(point)
         rate = min(SWEEP_RATE, MAX_SWEEP_BYTES_PER_S // workload.size)
-        min_samples = max(MIN_P99_SAMPLES, rate * MIN_P99_S) if self.p99_targets else 1
+        title, p99_s = f"p99 confirm latency, {self.title.lower()}: {point:,}", MIN_P99_S
+        if self.headline and self.headline[0] == point:
+            title, p99_s = self.headline[1], LONG_P99_S
+        has_target = point in self.p99_points
+        min_samples = max(MIN_P99_SAMPLES, rate * p99_s) if has_target else 1
         return Case(
             f"{self.key}/{point}",
-            f"p99 confirm latency, {self.title.lower()}: {point:,}",
+            title,
             partial(measure_traffic, workload=workload, paced_rate=rate, min_samples=min_samples),
             "confirm_p99_ms",
-            self.p99_targets,
-            starter=self.starter,
-            phases=1.25 if self.p99_targets else 2,
+            [Target(1, is_max=True)] if has_target else [],
+            nodes=self.nodes,
+            phases=1.25 if has_target else 2,
+            settle_phases=workload.queues > 1,
             setup_s=point * self.setup_s_per_unit + min_samples / rate,
         )
 
@@ -368,20 +489,23 @@ def _sized(size: int) -> Workload:
     return Workload(size, window=window, prefetch=window)
 
 
+SIZES: Final = (16, KIB, 16 * KIB, 128 * KIB, MIB)
+
 SWEEPS: Final = (
     Sweep(
         "size",
         "Message size in bytes",
         f"One publisher and one consumer. Large messages have a window of {MAX_WINDOW_BYTES // MIB} MiB, and their "
         f"latency is measured at {MAX_SWEEP_BYTES_PER_S // MIB} MiB/s.",
-        (16, KIB, 16 * KIB, 128 * KIB, MIB),
+        SIZES,
         _sized,
-        p99_targets=[Target(1, is_max=True)],
+        p99_points=SIZES,
+        headline=(128 * KIB, "p99 confirm latency with 128 KiB messages"),
     ),
     Sweep(
         "connections",
         "Publishing connections",
-        "All publishers use one node and one queue, and wait for each confirm. One consumer has a prefetch of 500.",
+        "All publishers use one queue, and wait for each confirm. One consumer has a prefetch of 500.",
         (1, 10, 100, 1000, 5000),
         lambda count: Workload(publishers=count, window=1),
         setup_s_per_unit=0.003,
@@ -394,6 +518,8 @@ SWEEPS: Final = (
         (1, 10, 100, 1000, 10_000),
         _spread,
         setup_s_per_unit=0.005,
+        p99_points=[1000],
+        headline=(1000, "p99 confirm latency with 1,000 queues"),
     ),
     Sweep(
         "backlog",
@@ -403,6 +529,7 @@ SWEEPS: Final = (
         (1000, 100_000, 1_000_000, 10_000_000),
         lambda count: Workload(BACKLOG_MESSAGE_BYTES, backlog=count, retains_queues=True),
         setup_s_per_unit=0.000007,
+        needs_new_cluster=True,
     ),
     Sweep(
         "replicas",
@@ -410,16 +537,21 @@ SWEEPS: Final = (
         "One publisher and one consumer on a cluster of five nodes.",
         (1, 3, 5),
         lambda count: Workload(arguments={"x-quorum-initial-group-size": count}),
-        starter=on_five_nodes,
+        nodes=5,
     ),
 )
 
-TARGETS: Final = (
-    *TABLE,
-    *(replace(case, targets=[Target(1, CLASSIC)]) for case in TABLE if CLASSIC in case.subjects),
-    *(sweep.case(point) for sweep in SWEEPS if sweep.p99_targets for point in sweep.points),
-    *MQTT,
-    *(case for case in NOISY_NEIGHBOR if case.targets),
-    *FEATURES,
-    *STANDBY,
+ROWS: Final = (
+    *(case for cases in SECTIONS.values() for case in cases),
+    *(sweep.case(point) for sweep in SWEEPS for point in sweep.p99_points),
 )
+
+TARGETS: Final = (
+    *(case for case in ROWS if case.targets),
+    *(replace(case, targets=[Target(1, CLASSIC)]) for case in TABLE if CLASSIC in case.subjects),
+)
+
+
+def select_rows(keys: str) -> list[Case]:
+    """Return the first row for each of the keys, which are separated by spaces."""
+    return [next(case for case in ROWS if case.key == key) for key in keys.split()]

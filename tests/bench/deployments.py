@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import os
+import random
 import signal
+import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+import httpx
+
+from brokers.embedded.engine.control import api
+from brokers.environment import env
+from tests.bench import open_console
 from tests.bench.builds import BuildCluster
+from tests.bench.load import MeasurementError
 from tests.bench.processes import cpu_seconds, descendants
 from tests.bench.rabbitmq import RabbitCluster
 from tests.bench.rawclient import RawClient
 from tests.bench.results import BUILDS
-from tests.cluster.harness import Cluster
+from tests.cluster.harness import Cluster, free_base_port, free_port
+from tests.timeouts import WAIT_TIMEOUT_S
 
+INITIAL_QUEUES: Final = 120
+"""The number of queues that a realistic cluster has before its failover."""
+MAX_CONNECTIONS: Final = 40_000
+MQTT_PREFETCH: Final = 128
+DOWNTIME_S: Final = 2.0
+"""The time for which a killed node stays down, so that the other nodes elect new leaders."""
+REBALANCE_S: Final = 6.0
+"""The time that mqconsole needs to move its share of ``INITIAL_QUEUES`` leaders to a node that has returned."""
 IDLE_CORES: Final = 0.15
 IDLE_POLL_INTERVAL_S: Final = 0.1
 IDLE_TIMEOUT_S: Final = 3.0
@@ -31,6 +48,7 @@ class Node:
     list_pids: Callable[[], list[int]]
     inside: Callable[[], AbstractContextManager[None]] = nullcontext
     """Enters the network namespace of the node's machine."""
+    mqtt_port: int = 0
 
     @cached_property
     def pids(self) -> list[int]:
@@ -61,23 +79,59 @@ class Deployment:
     nodes: Sequence[Node]
     wait_until_ready: Callable[[], object] = lambda: None
     leader_of: Callable[[str], int] = lambda queue: 0
-    """Returns the index of the node that leads a queue declared through node 0, where RabbitMQ places it."""
+    """Returns the index of the node that leads a queue. The default is right for one declared through node 0."""
     round_trip_ms: float | None = None
     retained_queues: int = 0
     """The number of queues that the earlier points of a sweep have left for the next one."""
     cluster: Cluster | None = None
     """The harness of an mqconsole cluster."""
     rabbit: RabbitCluster | None = None
+    console: subprocess.Popen[str] | None = None
+    """The process that keeps the queue list open."""
+    imported_queues: list[str] = field(default_factory=list)
+    """The queues that the measurements with several queues share on a realistic cluster, in random order."""
+    used_queues: set[str] = field(default_factory=set)
+    """The imported queues to which a closed connection may have returned messages."""
+    balanced_at: float = 0.0
+    """The ``time.monotonic`` by which the leaders are rebalanced after the last failover."""
 
-    def suspend(self) -> None:
-        """Stop all processes, so that they use no CPU time while another cluster is measured."""
-        for node in self.nodes:
-            node.send_signal(signal.SIGSTOP)
+    @property
+    def is_realistic(self) -> bool:
+        return self.console is not None
 
-    def resume(self) -> None:
-        for node in self.nodes:
-            node.send_signal(signal.SIGCONT)
+    def import_queues(self, names: Sequence[str], arguments: Mapping[str, Any]) -> None:
+        """Create durable queues from definitions, so that the broker alone chooses their leaders."""
+        queue = {"vhost": "/", "durable": True, "auto_delete": False, "arguments": dict(arguments)}
+        definitions = {"queues": [{"name": name, **queue} for name in names]}
+        if self.rabbit is not None:
+            _call_management(self.rabbit, "POST", "definitions", definitions)
+        elif self.cluster is not None:
+            imported = self.cluster.control.send(api.ImportDefinitions(definitions=definitions))
+            if imported["conflicts"]:
+                raise MeasurementError(f"the import of queues failed: {imported['conflicts'][0]}")
+
+    def add_imported_queues(self, count: int) -> None:
+        names = [f"imported-{len(self.imported_queues) + number}" for number in range(count)]
+        self.import_queues(names, {"x-queue-type": "quorum"})
+        # Brokers assign leaders in turn, and so does the load generator with its clients.
+        self.imported_queues += random.Random(count).sample(names, count)
+
+    def kill_and_restart(self, node: int) -> None:
+        """Kill a node, start it after ``DOWNTIME_S``, and wait until it has rejoined the cluster."""
+        if self.rabbit is not None:
+            self.rabbit.stop_node(node)
+            time.sleep(DOWNTIME_S)
+            self.rabbit.restart_node(node)
+        elif self.cluster is not None:
+            self.cluster.kill(self.cluster.names[node])
+            time.sleep(DOWNTIME_S)
+            self.cluster.restart(self.cluster.names[node])
+            self.balanced_at = time.monotonic() + env.MQ_BALANCE_AFTER + REBALANCE_S
         self.wait_until_ready()
+        self.nodes[node].pids = self.nodes[node].list_pids()
+
+    def wait_until_balanced(self) -> None:
+        time.sleep(max(0.0, self.balanced_at - time.monotonic()))
 
     def wait_until_idle(self) -> None:
         """Let the nodes clean up after the previous measurement. With many queues, they are never idle."""
@@ -97,79 +151,73 @@ def process_tree(pid: int) -> list[int]:
     return [pid, *descendants(pid)]
 
 
+def _call_management(rabbit: RabbitCluster, method: str, path: str, body: object = None) -> httpx.Response:
+    with httpx.Client(auth=("guest", "guest"), timeout=WAIT_TIMEOUT_S, trust_env=False) as client:
+        return client.request(method, f"{rabbit.urls[0]}/api/{path}", json=body).raise_for_status()
+
+
+def _rabbitmq_leader(rabbit: RabbitCluster, queue: str) -> int:
+    status = _call_management(rabbit, "GET", f"queues/%2F/{queue}").json()
+    return [*map(rabbit.node, range(len(rabbit.ports)))].index(status.get("leader") or status["node"])
+
+
 @contextmanager
-def on_loopback(broker: str, nodes: int = 3, plugins: tuple[str, ...] = ()) -> Iterator[Deployment]:
-    """Run ``nodes`` nodes with default settings on this machine."""
+def on_loopback(broker: str, nodes: int = 3, *, has_management: bool = False) -> Iterator[Deployment]:
+    """Run ``nodes`` new nodes on this machine, with MQTT and shovels, and without a console."""
     with tempfile.TemporaryDirectory(prefix="bench-") as directory:
         home = Path(directory) / broker
         if broker in BUILDS:
-            with BuildCluster(home, nodes, broker) as cluster:
-                yield from_cluster(cluster.start())
+            mqtt_port = free_base_port(nodes)
+            variables = {"MQ_MQTT_PORT": str(mqtt_port), "MQ_MAX_CONNECTIONS": str(MAX_CONNECTIONS)}
+            with BuildCluster(home, nodes, broker, variables) as cluster:
+                deployment = from_cluster(cluster.start())
+                for at, node in enumerate(deployment.nodes):
+                    node.mqtt_port = mqtt_port + at
+                yield deployment
+            return
+        plugins: tuple[str, ...] = ("mqtt", "shovel")
+        settings: tuple[str, ...] = ("mqtt.durable_queue_type = quorum", f"mqtt.prefetch = {MQTT_PREFETCH}")
+        if has_management:
+            plugins += ("management",)
+            # By default, the node that imports the definitions would lead every queue.
+            settings += ("queue_leader_locator = balanced",)
+        with RabbitCluster(home, nodes, plugins=plugins, settings=settings) as rabbit:
+
+            def list_pids(at: int) -> list[int]:
+                return process_tree(rabbit.pid(at))
+
+            members = [
+                Node(port, partial(list_pids, at), mqtt_port=rabbit.mqtt_ports[at])
+                for at, port in enumerate(rabbit.ports)
+            ]
+            deployment = Deployment(members, rabbit=rabbit)
+            if has_management:
+                deployment.leader_of = partial(_rabbitmq_leader, rabbit)
+            yield deployment
+
+
+@contextmanager
+def realistic(broker: str, nodes: int = 3) -> Iterator[Deployment]:
+    """Run a cluster whose imported queues have had a failover, with its console open in one browser."""
+    with on_loopback(broker, nodes, has_management=True) as deployment:
+        deployment.add_imported_queues(INITIAL_QUEUES)
+        deployment.kill_and_restart(nodes - 1)
+        if deployment.cluster is not None:
+            console = open_console.run(deployment.cluster.config.home, free_port())
         else:
-            with RabbitCluster(home, nodes, plugins=plugins) as rabbit:
-                yield Deployment(
-                    [
-                        Node(port, partial(process_tree, rabbit.pid(at)))
-                        for at, port in enumerate(rabbit.ports)
-                    ],
-                    rabbit=rabbit,
-                )
+            assert deployment.rabbit is not None
+            console = open_console.run(deployment.rabbit.urls[0])
+        with console as deployment.console:
+            yield deployment
 
 
 def from_cluster(cluster: Cluster) -> Deployment:
-    nodes = [
-        Node(cluster.node(name).amqp, partial(process_tree, cluster.pid(name))) for name in cluster.names
-    ]
+    def list_pids(name: str) -> list[int]:
+        return process_tree(cluster.pid(name))
+
     return Deployment(
-        nodes,
+        [Node(cluster.node(name).amqp, partial(list_pids, name)) for name in cluster.names],
         cluster.wait_until_complete,
         lambda queue: cluster.names.index(cluster.leader(queue)),
         cluster=cluster,
     )
-
-
-on_five_nodes: Starter = partial(on_loopback, nodes=5)
-with_shovel_plugin: Starter = partial(on_loopback, plugins=("shovel",))
-
-
-class Pool:
-    """Starts clusters on demand and reuses them. All but the one in use are suspended."""
-
-    def __init__(self) -> None:
-        self._running: dict[tuple[Starter, str], tuple[Deployment, ExitStack]] = {}
-        self._active: Deployment | None = None
-
-    def activate(self, starter: Starter, broker: str) -> Deployment:
-        if (starter, broker) not in self._running:
-            self.suspend()
-            stack = ExitStack()
-            self._active = stack.enter_context(starter(broker))
-            self._running[starter, broker] = self._active, stack
-        deployment, _ = self._running[starter, broker]
-        if deployment is not self._active:
-            self.suspend()
-            self._active = deployment
-            deployment.resume()
-        deployment.wait_until_idle()
-        return deployment
-
-    def suspend(self) -> None:
-        if self._active is not None:
-            self._active.suspend()
-            self._active = None
-
-    def discard(self, starter: Starter, broker: str) -> None:
-        """Stop a cluster, if it is running, and delete its data."""
-        if (starter, broker) in self._running:
-            deployment, stack = self._running.pop((starter, broker))
-            if deployment is self._active:
-                self._active = None
-            with stack:
-                # Erlang's helper processes exit with their node only if they are not suspended.
-                for node in deployment.nodes:
-                    node.send_signal(signal.SIGKILL)
-
-    def close(self) -> None:
-        with ExitStack() as stack:
-            for starter, broker in self._running:
-                stack.callback(self.discard, starter, broker)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import selectors
 import shutil
 import signal
@@ -17,62 +16,47 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
-from tests.bench.builds import BuildCluster
-from tests.bench.deployments import Deployment, Node, from_cluster, process_tree
+from tests.bench import idle
+from tests.bench.deployments import MQTT_PREFETCH, Deployment, Node
 from tests.bench.load import MeasurementError
 from tests.bench.processes import resident_mb
-from tests.bench.rabbitmq import RabbitCluster
-from tests.bench.results import BUILDS, RABBITMQ, Metrics
+from tests.bench.results import Metrics
 from tests.bench.workloads import CpuMeter, Trial
-from tests.cluster.harness import free_base_port
+from tests.cluster.harness import free_port
 from tests.timeouts import until_ready
 
-IDLE_CONNECTIONS = 20_000
 SESSIONS = 10_000
 MAX_HANDSHAKES: Final = 100
 """Clients that connect at the same time. More would overflow a listen backlog and measure TCP's retries."""
 WINDOW: Final = 500
-PREFETCH: Final = 128
 MESSAGE_BYTES: Final = 1024
-RESERVED_DESCRIPTORS: Final = 200
 MOSQUITTO_PROGRAM: Final = shutil.which("mosquitto", path=PROJECT_ROOT / ".venv/mosquitto/sbin")
 
 _CONNACK, _PUBLISH, _PUBACK, _SUBACK = 2, 3, 4, 9
 
 
 @contextmanager
-def with_mqtt(broker: str) -> Iterator[Deployment]:
-    """Run three nodes, or one Mosquitto. The ports of the deployment's nodes are their MQTT ports."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as directory, ExitStack() as stack:
-        home, port = Path(directory) / broker, free_base_port(3)
-        if broker in BUILDS:
-            env = {"MQ_MQTT_PORT": str(port), "MQ_MAX_CONNECTIONS": str(2 * IDLE_CONNECTIONS)}
-            deployment = from_cluster(stack.enter_context(BuildCluster(home, 3, broker, env)).start())
-            for at, node in enumerate(deployment.nodes):
-                node.port = port + at
-            yield deployment
-        elif broker == RABBITMQ:
-            lines = ("mqtt.durable_queue_type = quorum", f"mqtt.prefetch = {PREFETCH}")
-            rabbit = stack.enter_context(RabbitCluster(home, 3, plugins=("mqtt",), settings=lines))
-            pids = [partial(process_tree, rabbit.pid(at)) for at in range(3)]
-            yield Deployment([*map(Node, rabbit.mqtt_ports, pids)], rabbit=rabbit)
-        else:
-            yield stack.enter_context(_run_mosquitto(Path(directory), port))
+def with_mosquitto(_broker: str) -> Iterator[Deployment]:
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-") as home,
+        _run_mosquitto(Path(home), free_port()) as node,
+    ):
+        yield Deployment([node])
 
 
 @contextmanager
-def _run_mosquitto(home: Path, port: int) -> Iterator[Deployment]:
+def _run_mosquitto(home: Path, port: int) -> Iterator[Node]:
     """Run Mosquitto without persistence: even with it, an acknowledgement does not wait for the disk."""
     config = home / "mosquitto.conf"
     config.write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\nlog_dest none\n"
-        f"max_inflight_messages {PREFETCH}\nmax_queued_messages 0\nset_tcp_nodelay true\n"
+        f"max_inflight_messages {MQTT_PREFETCH}\nmax_queued_messages 0\nset_tcp_nodelay true\n"
     )
     command = [str(MOSQUITTO_PROGRAM), "-c", str(config)]
     with subprocess.Popen(command, preexec_fn=terminate_with_parent()) as process:
         try:
             until_ready(partial(_is_listening, port), "Mosquitto accepts connections")
-            yield Deployment([Node(port, lambda: [process.pid])])
+            yield Node(port, lambda: [process.pid], mqtt_port=port)
         finally:
             process.kill()
 
@@ -148,7 +132,7 @@ class Clients(ExitStack):
 
     def connect(self, node: int, name: str, *, is_persistent: bool) -> Client:
         nodes = self._trial.deployment.nodes
-        client = Client(nodes[node % len(nodes)].port, name, is_persistent=is_persistent)
+        client = Client(nodes[node % len(nodes)].mqtt_port, name, is_persistent=is_persistent)
         self._selector.register(self.enter_context(client.socket), selectors.EVENT_READ, client)
         return client
 
@@ -193,18 +177,26 @@ def _resident_kb(node: Node) -> float:
 
 def measure_idle(trial: Trial) -> Metrics:
     """Measure one node's memory for each idle client, before and after each has subscribed to its own topic."""
-    count = min(IDLE_CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_DESCRIPTORS)
+    count = idle.count_connections()
     node = trial.deployment.nodes[0]
     before_kb = _resident_kb(node)
     with Clients(trial) as pool:
         clients = pool.connect_all(count, [0], is_persistent=False)
         metrics = {"connection_kb": (_resident_kb(node) - before_kb) / count, "connection_count": count}
         pool.subscribe_all(clients)
-        trial.deployment.wait_until_idle()
-        cpu_s = node.cpu_seconds()
-        time.sleep(trial.limits.seconds)
-        metrics["cpu_percent"] = 100 * (node.cpu_seconds() - cpu_s) / trial.limits.seconds
+        trial.deployment.wait_until_balanced()
+        metrics |= idle.measure_cpu(trial)
         return metrics | {"subscriber_kb": (_resident_kb(node) - before_kb) / count}
+
+
+def _count_elections(deployment: Deployment) -> int:
+    """Return the number of elections that all nodes of mqconsole but the first have started."""
+    if (cluster := deployment.cluster) is None:
+        return 0
+    rows = (
+        row for name in cluster.names[1:] for row in cluster.snapshot(name)["nodes"] if row["name"] == name
+    )
+    return sum(row["elections"] for row in rows)
 
 
 def measure_reconnect(trial: Trial) -> Metrics:
@@ -212,7 +204,8 @@ def measure_reconnect(trial: Trial) -> Metrics:
     deployment = trial.deployment
     with Clients(trial) as pool:
         pool.subscribe_all(pool.connect_all(SESSIONS, [0], is_persistent=True))
-        led = [] if deployment.cluster is None else deployment.cluster.snapshot()["queues"]
+        deployment.wait_until_balanced()  # A transfer of leadership is an election too.
+        elections_before = _count_elections(deployment)
         started_at = time.monotonic()
         deployment.nodes[0].send_signal(signal.SIGKILL)
     with Clients(trial) as pool:
@@ -228,16 +221,18 @@ def measure_reconnect(trial: Trial) -> Metrics:
             publisher.socket.sendall(_publish(f"d{number}", number + 1, b"resumed"))
         pool.wait_for(clients, _PUBLISH)
         metrics = {"reconnect_ms": reconnect_ms, "delivery_ms": 1000 * (time.monotonic() - started_at)}
-    return metrics | ({"election_count": sum(queue["leader"] == "node1" for queue in led)} if led else {})
+    if deployment.cluster is not None:
+        metrics["started_election_count"] = _count_elections(deployment) - elections_before
+    return metrics
 
 
 def measure_throughput(trial: Trial) -> Metrics:
     """Measure QoS 1 messages from one publisher to one persistent session, up to their delivery."""
-    name, limits = f"throughput{time.time_ns()}", trial.limits
+    name, limits, node = f"throughput{time.time_ns()}", trial.limits, trial.run
     with Clients(trial) as pool:
         subscriber, publisher = (
-            pool.connect(0, name, is_persistent=True),
-            pool.connect(0, "p", is_persistent=False),
+            pool.connect(node, name, is_persistent=True),
+            pool.connect(node + 1 if trial.deployment.is_realistic else node, "p", is_persistent=False),
         )
         pool.wait_for([subscriber, publisher], _CONNACK)
         subscriber.socket.sendall(_subscribe(name))

@@ -104,7 +104,7 @@ class RabbitCluster:
     @property
     def urls(self) -> list[str]:
         """The URLs of the nodes' management API."""
-        return [f"http://127.0.0.1:{port + 10_000}" for port in self.ports] if self._management else []
+        return [f"http://127.0.0.1:{port + 10_000}" for port in self.ports if "management" in self._plugins]
 
     def _environment(self, number: int) -> dict[str, str]:
         folder = self.home / f"rabbit{number}"
@@ -193,13 +193,13 @@ class RabbitCluster:
         if "mqtt" in self._plugins:
             self.mqtt_ports.append(free_port())
             lines.append(f"mqtt.listeners.tcp.1 = 127.0.0.1:{self.mqtt_ports[number]}")
+        if "management" in self._plugins:
+            lines += ["management.tcp.ip = 127.0.0.1", f"management.tcp.port = {self.ports[number] + 10_000}"]
         if self._management:
             self.stream_ports.append(free_port())
             lines += [
                 f"stream.listeners.tcp.1 = 127.0.0.1:{self.stream_ports[number]}",
                 "stream.advertised_host = 127.0.0.1",
-                "management.tcp.ip = 127.0.0.1",
-                f"management.tcp.port = {self.ports[number] + 10_000}",
                 # Tests wait for metrics: collect them every 500 ms and retain one sample per second.
                 "collect_statistics_interval = 500",
                 *(f"management.sample_retention_policies.{kind}.minute = 1" for kind in RETENTION_POLICIES),

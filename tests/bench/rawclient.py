@@ -36,8 +36,12 @@ def long(raw: bytes) -> bytes:
     return struct.pack(">I", len(raw)) + raw
 
 
+def _tune_ok(heartbeat_s: int) -> bytes:
+    return method(10, 31, struct.pack(">HIH", 2047, 131072, heartbeat_s), 0)
+
+
 START_OK = method(10, 11, long(b"") + short("PLAIN") + long(b"\x00guest\x00guest") + short("en_US"), 0)
-TUNE_OK = method(10, 31, struct.pack(">HIH", 2047, 131072, 0), 0)
+TUNE_OK = _tune_ok(0)
 
 
 def publish_head(exchange: str, routing_key: str, properties: bytes, body_size: int) -> bytes:
@@ -73,15 +77,15 @@ def split(buffer: bytes) -> tuple[list[tuple[int, bytes]], bytes]:
 class RawClient:
     """A connection with channel 1 open."""
 
-    def __init__(self, port: int, host: str = "127.0.0.1", vhost: str = "/") -> None:
+    def __init__(self, port: int, host: str = "127.0.0.1", vhost: str = "/", heartbeat_s: int = 0) -> None:
         try:
-            self._open(host, port, vhost)
+            self._open(host, port, vhost, heartbeat_s)
         except TimeoutError as error:
             raise ConnectTimeout(
                 f"no AMQP connection to {host}:{port} within {WAIT_TIMEOUT_S:g} s"
             ) from error
 
-    def _open(self, host: str, port: int, vhost: str) -> None:
+    def _open(self, host: str, port: int, vhost: str, heartbeat_s: int) -> None:
         self.socket = socket.create_connection((host, port), timeout=WAIT_TIMEOUT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._buffer = b""
@@ -90,7 +94,7 @@ class RawClient:
         self.expect(10, 10)
         self.socket.sendall(START_OK)
         self.expect(10, 30)
-        self.socket.sendall(TUNE_OK)
+        self.socket.sendall(_tune_ok(heartbeat_s))
         self.socket.sendall(method(10, 40, short(vhost) + short("") + b"\x00", 0))
         self.expect(10, 41)
         self.call(20, 10, short(""), 20, 11)
@@ -128,6 +132,16 @@ class RawClient:
             raise ConnectionError("the broker closed the connection")
         complete_frames, self._buffer = split(self._buffer + data)
         return complete_frames
+
+    def receive(self) -> bytes:
+        """Wait for a delivery whose body fits into one frame, and return the body."""
+        self.expect(60, 60)
+        while True:
+            frames = self.frames()
+            for at, (kind, payload) in enumerate(frames, 1):
+                if kind == 3:
+                    self._pending_frames = frames[at:]
+                    return payload
 
     def expect(self, class_id: int, method_id: int) -> bytes:
         """Wait for a method and return its arguments. Raise ``RuntimeError`` if another one arrives."""

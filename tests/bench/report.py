@@ -1,16 +1,17 @@
-"""Renders the stored results into the generated parts of the performance page."""
+"""Renders the stored results into the generated parts of the documentation and the README."""
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import product
 from pathlib import Path
 from typing import Final
 
+from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import plots
-from tests.bench.cases import SECTIONS, SWEEPS, TABLE, TARGETS, Case, Sweep, Target
+from tests.bench.cases import APPLICATIONS, SECTIONS, SWEEPS, TABLE, TARGETS, Case, Sweep, Target, select_rows
 from tests.bench.results import (
     BROKERS,
     BUILDS,
@@ -26,7 +27,28 @@ from tests.bench.results import (
     Results,
 )
 
+DOCS: Final = PROJECT_ROOT / "docs"
 PAGE_FILE: Final = "performance.md"
+README_FILE: Final = "../README.md"
+PAGES: Final = {
+    PAGE_FILE: ("summary", "capacity", "cores"),
+    "benchmark-results.md": (*SECTIONS, "latency", "targets", "details", "conditions"),
+    "benchmark-sweeps.md": ("losses", "sweeps"),
+    README_FILE: ("readme",),
+}
+"""The generated parts of each page, by its path relative to ``DOCS``."""
+README_ROWS: Final = select_rows("window awaited 50-clients 30-queues 100-queues celery rpc latency")
+SUMMARY_ROWS: Final = select_rows(
+    "window awaited 50-clients 30-queues 100-queues fanout 64-kib exclusive-queue celery rpc latency size/131072 "
+    "queues/1000 celery-reconnect celery-faults frozen-leader after-failover mqtt-idle idle-queues"
+)
+ONE_QUEUE_ROWS: Final = select_rows("window 50-clients 64-kib")
+CAPACITY_ROWS: Final = (*ONE_QUEUE_ROWS, *select_rows("30-queues 100-queues fanout"))
+"""The rows whose rate is limited by the nodes, not by the latency of one client or by the clients' CPU time."""
+BEST_CASE_MARK: Final = "\N{DAGGER}"
+BEST_CASE_NOTE: Final = (
+    f"{BEST_CASE_MARK} Best case: a new cluster without a console, and clients on their queue's leader."
+)
 NO_RESULTS: Final = "No results are stored. Run `make bench`."
 UNITS: Final = {
     "rate": "/s",
@@ -69,6 +91,16 @@ def _compared_cell(result: Result, subject: str, metric: str) -> str:
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def _mark(title: str, result: Result) -> str:
+    return title if result.is_realistic else title + BEST_CASE_MARK
+
+
+def _marked_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose first cells come from ``_mark``, and the note that explains the mark."""
+    has_mark = any(row[0].endswith(BEST_CASE_MARK) for row in rows)
+    return _paragraphs(_table(header, rows), BEST_CASE_NOTE if has_mark else "") if rows else ""
 
 
 def _paragraphs(*parts: str) -> str:
@@ -121,22 +153,54 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
     measured = _measured(cases, results)
     if not measured:
         return ""
-    subjects = [subject for subject in (*BROKERS, MOSQUITTO) if subject in cases[0].subjects]
+    subjects = [
+        subject for subject in (*BROKERS, MOSQUITTO) if any(subject in case.subjects for case in cases)
+    ]
     rows, notes = [], []
     for case, result in measured:
-        rows.append([case.title, *(_compared_cell(result, subject, case.metric) for subject in subjects)])
+        rows.append(
+            [
+                _mark(case.title, result),
+                *(_compared_cell(result, subject, case.metric) for subject in subjects),
+            ]
+        )
         notes += [
             f"- {case.title}: the {LABELS[reference]} is at {_cell(result, reference, case.metric)}."
             for reference in (CLASSIC, DISK)
             if result.values(reference, case.metric)
         ]
-        for build in BUILDS:
-            if case.notes and result.values(build, case.metric):
-                values = (f"{label}: {_cell(result, build, metric)}" for metric, label in case.notes.items())
-                notes.append(f"- {case.title}, {build} ({'; '.join(values)}).")
+        for subject in BROKERS:
+            cells = {label: _cell(result, subject, metric) for metric, label in case.notes.items()}
+            values = "; ".join(f"{label}: {cell}" for label, cell in cells.items() if cell)
+            if values and not result.error(subject):
+                notes.append(f"- {case.title}, {LABELS[subject]} ({values}).")
     header = ["Workload", *(LABELS[subject] for subject in subjects)]
     problems = _problems((case.title, result) for case, result in measured)
-    return _paragraphs(_table(header, rows), "\n".join(filter(None, [*notes, problems])))
+    return _paragraphs(_marked_table(header, rows), "\n".join(filter(None, [*notes, problems])))
+
+
+def _summary(cases: Sequence[Case], results: Results) -> str:
+    rows = [
+        [
+            _mark(case.title, result),
+            *(_cell(result, subject, case.metric) for subject in (COMPILED, RABBITMQ)),
+            _ratio(result, COMPILED, case.metric),
+        ]
+        for case, result in _measured(cases, results)
+        if COMPILED in result.runs
+    ]
+    return _marked_table(["Workload", "mqconsole", "RabbitMQ", "Ratio"], rows)
+
+
+def _cores(results: Results) -> str:
+    """Estimate the cores at which RabbitMQ overtakes, if it uses all of them and a node of mqconsole uses one."""
+    metric, rows = "node1_cpu_us", []  # The busiest node.
+    for case, result in _measured(CAPACITY_ROWS, results):
+        if ratio := result.ratio(COMPILED, metric):
+            cores = f"{'at least ' if case in ONE_QUEUE_ROWS else ''}{math.floor(1 / ratio) + 1}"
+            cells = (_cell(result, subject, metric) for subject in (COMPILED, RABBITMQ))
+            rows.append([_mark(case.title, result), *cells, cores])
+    return _marked_table(["Workload", "mqconsole", "RabbitMQ", "Cores (estimate)"], rows)
 
 
 def render_targets(results: Results) -> str:
@@ -148,9 +212,15 @@ def render_targets(results: Results) -> str:
             references = [target.reference for target in case.targets if target.reference]
             ratios = "; ".join(_ratio(result, COMPILED, case.metric, reference) for reference in references)
             rows.append(
-                [case.title, _cell(result, COMPILED, case.metric), ratios, targets, verdict(case, result)]
+                [
+                    _mark(case.title, result),
+                    _cell(result, COMPILED, case.metric),
+                    ratios,
+                    targets,
+                    verdict(case, result),
+                ]
             )
-    return _table(["Workload", LABELS[COMPILED], "Ratio", "Target", "Result"], rows) if rows else ""
+    return _marked_table(["Workload", LABELS[COMPILED], "Ratio", "Target", "Result"], rows)
 
 
 def _node_cpu(result: Result, subject: str) -> str:
@@ -173,7 +243,7 @@ def _details(results: Results) -> str:
             _node_cpu(result, subject),
             _generator_cpu(result, subject),
         ]
-        for case, result in _measured(TABLE, results)
+        for case, result in _measured((*TABLE, *APPLICATIONS), results)
         for subject in (*BROKERS, CLASSIC)
         if (values := result.values(subject, case.metric))
     ]
@@ -222,59 +292,59 @@ def _sweep(sweep: Sweep, results: Results) -> str:
         cells = [_cell(result, subject, metric) for metric, _, _ in plots.LATENCIES]
         return cells[0] if result.error(subject) else " / ".join(filter(None, cells))
 
+    subjects = [subject for subject in BROKERS if any(subject in result.runs for result in points.values())]
     rows = [
         [
-            f"{point:,}",
-            *(_compared_cell(result, subject, "rate") for subject in BROKERS),
-            *(latency(result, subject) for subject in BROKERS),
-            " / ".join(filter(None, (_generator_cpu(result, subject) for subject in BROKERS))),
+            _mark(f"{point:,}", result),
+            *(_compared_cell(result, subject, "rate") for subject in subjects),
+            *(latency(result, subject) for subject in subjects),
+            " / ".join(filter(None, (_generator_cpu(result, subject) for subject in subjects))),
         ]
         for point, result in points.items()
     ]
-    labels = [LABELS[subject] for subject in BROKERS]
+    labels = [LABELS[subject] for subject in subjects]
     header = [sweep.title, *labels, *(f"{label} median / p99" for label in labels), "Load generator"]
     return _paragraphs(
-        f"### {sweep.title}",
+        f"## {sweep.title}",
         sweep.description,
         f"![Throughput and confirm latency by {sweep.title.lower()}]({_plot_path(sweep)})",
-        _table(header, rows),
+        _marked_table(header, rows),
         _problems((f"At {point:,}", result) for point, result in points.items()),
     )
 
 
 def _capacity(results: Results) -> str:
-    def cells(result: Result, build: str) -> list[str]:
+    def cell(result: Result, build: str) -> str:
         rate = result.median(build, "rate")
-        return [
-            _cell(result, build, "rate"),
-            _with_unit(float(f"{rate * HEADROOM:.2g}"), "rate") if rate else "",
-        ]
+        return _with_unit(float(f"{rate * HEADROOM:.2g}"), "rate") if rate else ""
 
     rows = [
-        [case.title, *(cell for build in BUILDS for cell in cells(result, build))]
-        for case, result in _measured(TABLE, results)
-        if case.metric == "rate" and not case.is_sequential
+        [_mark(case.title, result), *(cell(result, build) for build in BUILDS)]
+        for case, result in _measured(CAPACITY_ROWS, results)
     ]
-    header = [f"{LABELS[build]}: {column}" for build in BUILDS for column in ("max", "plan for")]
-    return _table(["Workload", *header], rows) if rows else ""
+    return _marked_table(["Workload", *(LABELS[build] for build in BUILDS)], rows)
 
 
 def _losses(results: Results) -> str:
     rows = []
-    for build, sweep in product(BUILDS, SWEEPS):
-        points = {point: result for point, result in _points(sweep, results).items() if build in result.runs}
+    for sweep in SWEEPS:
+        points = {
+            point: result for point, result in _points(sweep, results).items() if COMPILED in result.runs
+        }
         compared = {point: result for point, result in points.items() if result.values(RABBITMQ, "rate")}
         columns = (
-            [point for point, result in compared.items() if (result.ratio(build, "rate") or 1) < 1],
-            [point for point, result in compared.items() if (result.ratio(build, "confirm_p50_ms") or 1) > 1],
-            [point for point, result in compared.items() if (result.ratio(build, "confirm_p99_ms") or 1) > 1],
-            [point for point, result in points.items() if result.error(build)],
+            [point for point, result in compared.items() if (result.ratio(COMPILED, "rate") or 1) < 1],
+            *(
+                [point for point, result in compared.items() if (result.ratio(COMPILED, metric) or 1) > 1]
+                for metric in ("confirm_p50_ms", "confirm_p99_ms")
+            ),
+            [point for point, result in points.items() if result.error(COMPILED)],
         )
         if compared:
             cells = ("; ".join(f"{at:,}" for at in column) or "none" for column in columns)
-            rows.append([LABELS[build], sweep.title, *cells])
-    header = ["Build", "Parameter", "RabbitMQ has more throughput at", "A lower median at", "A lower p99 at"]
-    return _table([*header, "mqconsole failed at"], rows) if rows else ""
+            rows.append([_mark(sweep.title, next(iter(compared.values()))), *cells])
+    header = ["Parameter", "RabbitMQ has more throughput at", "A lower median at", "A lower p99 at"]
+    return _marked_table([*header, "mqconsole failed at"], rows)
 
 
 def _conditions(results: Results) -> str:
@@ -291,6 +361,9 @@ def render_parts(results: Results) -> dict[str, str]:
     """Return the Markdown of each generated part, by the name in its markers."""
     parts = {
         **{name: render_rows(cases, results) for name, cases in SECTIONS.items()},
+        "readme": _summary(README_ROWS, results),
+        "summary": _summary(SUMMARY_ROWS, results),
+        "cores": _cores(results),
         "targets": render_targets(results),
         "latency": _latency(results),
         "details": _details(results),
@@ -306,23 +379,27 @@ def _markers(name: str) -> tuple[str, str]:
     return f"<!-- begin {name}: generated by make bench -->", f"<!-- end {name} -->"
 
 
-def render_page(page: str, results: Results) -> str:
-    """Replace the text between each pair of markers in ``page``. Raise ``ValueError`` if a pair is missing."""
-    for name, text in render_parts(results).items():
+def render_page(file: str, page: str, results: Results) -> str:
+    """Replace the text between the markers in ``page``, the text of ``file``. Raise ``ValueError`` without them."""
+    parts = render_parts(results)
+    for name in PAGES[file]:
         begin, end = _markers(name)
         match = re.search(f"{re.escape(begin)}(.*){re.escape(end)}", page, re.DOTALL)
         if match is None:
-            raise ValueError(f"{PAGE_FILE} has no place for the results: add the lines {begin} and {end}")
-        page = f"{page[: match.start(1)]}\n\n{text}\n\n{page[match.end(1) :]}"
+            raise ValueError(f"{file} has no place for the results: add the lines {begin} and {end}")
+        page = f"{page[: match.start(1)]}\n\n{parts[name]}\n\n{page[match.end(1) :]}"
     return page
 
 
 def write(results: Results, directory: Path) -> None:
-    """Update the page and the plots in ``directory``. A missing page is created with only the generated parts."""
-    path = directory / PAGE_FILE
-    empty_page = "\n".join(marker for name in render_parts({}) for marker in _markers(name)) + "\n"
-    page = path.read_text(encoding="utf-8") if path.exists() else empty_page
-    path.write_text(render_page(page, results), encoding="utf-8")
+    """Update the pages and the plots in ``directory``. A missing page is created with only the generated parts."""
+    for file, names in PAGES.items():
+        if file == README_FILE and directory.resolve() != DOCS:
+            continue
+        path = directory / file
+        empty_page = "\n".join(marker for name in names for marker in _markers(name)) + "\n"
+        page = path.read_text(encoding="utf-8") if path.exists() else empty_page
+        path.write_text(render_page(file, page, results), encoding="utf-8")
     for sweep in SWEEPS:
         if points := _points(sweep, results):
             plot = directory / _plot_path(sweep)

@@ -26,6 +26,11 @@ LABELS: Final = {
     DISK: "disk's limit",
 }
 
+SETUP: Final = "Setup"
+"""The name of the condition that is ``REALISTIC`` or ``BEST_CASE``. Older results lack it, and are the latter."""
+REALISTIC: Final = "realistic"
+BEST_CASE: Final = "best case"
+
 HEADROOM: Final = 0.5
 """The fraction of the measured max rate that a sustained load should stay below."""
 RESULTS_FILE: Final = "benchmarks.json"
@@ -52,6 +57,10 @@ class Result:
     runs: dict[str, list[Run]] = field(default_factory=dict)
     """The runs of each subject, such as ``COMPILED``."""
     skip_reason: str | None = None
+
+    @property
+    def is_realistic(self) -> bool:
+        return self.conditions.get(SETUP) == REALISTIC
 
     def error(self, subject: str) -> str | None:
         """Return the error of the subject's first failed run."""

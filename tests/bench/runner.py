@@ -8,21 +8,27 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Final
 
 from tests.bench.cases import LARGE_MESSAGE_BYTES, SECTIONS, SWEEPS, Case, Sweep
-from tests.bench.deployments import Pool, Starter
+from tests.bench.deployments import Deployment, on_loopback, realistic
 from tests.bench.load import MeasurementError
 from tests.bench.machines import on_machines
+from tests.bench.mqtt import with_mosquitto
 from tests.bench.results import (
+    BEST_CASE,
     BROKERS,
     BUILDS,
     CLASSIC,
+    COMPILED,
     DISK,
     INTERPRETED,
+    MOSQUITTO,
     RABBITMQ,
+    REALISTIC,
+    SETUP,
     Metrics,
     Result,
     Results,
@@ -37,21 +43,32 @@ SELECTORS: Final = (
     *dict.fromkeys(entry.key for entries in SECTIONS.values() for entry in entries),
     *(sweep.key for sweep in SWEEPS),
 )
-EXPECTED_START_S: Final = {**dict.fromkeys(BUILDS, 3.0), RABBITMQ: 20.0}
+EXPECTED_START_S: Final = {**dict.fromkeys(BUILDS, 25.0), RABBITMQ: 40.0}
 ORDER: Final = (
     "table",
+    "applications",
+    "mqtt-qos1",
     "size",
-    "queues",
-    "frozen-leader",
     "connections",
-    "mqtt",
-    "noisy-neighbor",
     "features",
+    "64-kib",
+    "shovel",
+    "after-failover",
+    "queues",
+    "idle-queues",
     "backlog",
+    "idle",
+    "failures",
+    "mqtt",
+    "machines",
+    "noisy-neighbor",
     "replicas",
     "standby",
 )
-"""The main results come first. Steps that discard a cluster follow those that can share it."""
+"""The order of sections, sweeps and single rows. Up to ``idle-queues``, they share one cluster.
+
+The disk stalls for seconds after the gigabytes that ``64-kib`` writes, so the latency rows precede it.
+"""
 MAX_ERROR_CHARACTERS: Final = 200
 
 
@@ -61,7 +78,8 @@ class Step:
 
     case: Case
     subject: str
-    discards_cluster: bool = False
+    run: int = 0
+    needs_new_cluster: bool = False
     prerequisite: str | None = None
     """The key of a case whose queues or messages this step needs."""
 
@@ -69,80 +87,132 @@ class Step:
     def broker(self) -> str:
         return RABBITMQ if self.subject == CLASSIC else self.subject
 
+    @property
+    def cluster(self) -> tuple[object, ...]:
+        """Consecutive steps with the same value can share a cluster."""
+        return self.broker, self.case.starter, self.case.nodes
+
 
 def plan(
-    only: Collection[str],
-    runs: int,
-    brokers: Collection[str],
-    *,
-    max_point: float,
-    interpreted_runs: int | None = None,
+    only: Collection[str], runs: int, brokers: Collection[str], *, max_point: float, interpreted_runs: int = 1
 ) -> list[Step]:
-    """Return the steps on ``brokers`` for the ``SELECTORS`` in ``only``, or for everything if it is empty."""
-    steps: dict[str, list[Step]] = {name: [] for name in ORDER}
+    """Return the steps on ``brokers`` for the ``SELECTORS`` in ``only``, or for everything if it is empty.
+
+    One broker follows the other, because a second cluster would disturb the measurement, and suspending a cluster
+    causes elections and reconnections. The rows alternate instead, so that a slow minute affects one run of each.
+    """
+    parts: dict[str, list[Step]] = {name: [] for name in ORDER}
+    planned: set[str] = set()
     for section, cases in SECTIONS.items():
-        for key, case in {case.key: case for case in cases}.items():
-            if not only or section in only or key in only:
-                steps[key if key in ORDER else section] += _row_steps(case, runs, interpreted_runs or runs)
+        for case in cases:
+            if case.key not in planned and (not only or section in only or case.key in only):
+                planned.add(case.key)
+                parts[case.key if case.key in ORDER else section] += _row_steps(case, runs)
     for sweep in SWEEPS:
         if not only or "sweeps" in only or sweep.key in only:
-            steps[sweep.key] += _sweep_steps(sweep, max_point)
-    return [step for part in steps.values() for step in part if step.broker in (*brokers, DISK)]
+            parts[sweep.key] += _sweep_steps(sweep, max_point)
+    steps = [step for part in parts.values() for step in sorted(part, key=lambda step: step.run)]
+    if COMPILED in brokers:
+        steps = [
+            step
+            for step in steps
+            if step.subject != INTERPRETED or (step.case.measures_both_builds and step.run < interpreted_runs)
+        ]
+    order = [broker for broker in (COMPILED, RABBITMQ, INTERPRETED, MOSQUITTO) if broker in brokers]
+    return [step for broker in (*order, DISK) for step in steps if step.broker == broker]
 
 
-def _row_steps(case: Case, runs: int, interpreted_runs: int) -> Iterator[Step]:
-    # RabbitMQ takes long to start, and the target of a row that needs a new cluster does not depend on it.
-    max_runs = {INTERPRETED: interpreted_runs, RABBITMQ: 1 if case.needs_new_cluster else runs}
+def _row_steps(case: Case, runs: int) -> Iterator[Step]:
     for run in range(min(runs, case.max_runs or runs)):
         for subject in case.subjects:
-            if run < max_runs.get(subject, runs):
-                yield Step(case, subject, discards_cluster=case.needs_new_cluster)
+            # RabbitMQ takes long to start, and the target of a row that needs a new cluster does not depend on it.
+            if not (run and subject == RABBITMQ and case.needs_new_cluster):
+                yield Step(case, subject, run, case.needs_new_cluster)
 
 
 def _sweep_steps(sweep: Sweep, max_point: float) -> Iterator[Step]:
     cases = [sweep.case(point) for point in sweep.points if point <= max_point]
-    if not sweep.is_cumulative:
-        yield from (Step(case, subject) for case in cases for subject in case.subjects)
-        return
-    # The brokers do not alternate here: suspending a cluster with many queues would cause as many elections.
     for subject in BROKERS:
         for at, case in enumerate(cases):
-            yield Step(case, subject, case is cases[-1], cases[at - 1].key if at else None)
+            prerequisite = cases[at - 1].key if at and sweep.is_cumulative else None
+            yield Step(case, subject, 0, sweep.needs_new_cluster and not at, prerequisite)
+
+
+def _can_share_cluster(previous: Step | None, step: Step) -> bool:
+    if previous is None or previous.case.needs_new_cluster or step.needs_new_cluster:
+        return False
+    return previous.cluster == step.cluster
 
 
 def estimate_seconds(steps: Sequence[Step], limits: Limits) -> list[float]:
     """Return the expected duration of each step, including the start of its cluster."""
-    running: set[tuple[Starter, str]] = set()
     durations = []
-    for step in steps:
-        case, cluster = step.case, (step.case.starter, step.broker)
-        is_starting = cluster not in running or case.needs_new_cluster
-        start_s = EXPECTED_START_S.get(step.broker, 0) if is_starting else 0
-        timed_s = case.phases * (limits.warmup_s + limits.seconds)
+    for previous, step in zip([None, *steps], steps, strict=False):
+        case = step.case
+        start_s = 0 if _can_share_cluster(previous, step) else EXPECTED_START_S.get(step.broker, 0)
+        timed_s = case.phases * (limits.warmup_s + limits.seconds) + case.settle_phases * limits.settle_s
         durations.append(start_s + min(case.setup_s, limits.setup_s) + timed_s + 0.5)
-        (running.discard if step.discards_cluster else running.add)(cluster)
     return durations
 
 
+class Clusters(ExitStack):
+    """Runs one cluster at a time, and retains it for as long as the steps can share it."""
+
+    def __init__(self, *, is_best_case: bool) -> None:
+        super().__init__()
+        self._is_best_case = is_best_case
+        self._previous: Step | None = None
+        self._deployment = Deployment([])
+
+    def is_realistic(self, case: Case) -> bool:
+        return not self._is_best_case and case.starter is None
+
+    def provide(self, step: Step) -> Deployment:
+        case = step.case
+        if not _can_share_cluster(self._previous, step):
+            self.discard()
+            if special := with_mosquitto if step.broker == MOSQUITTO else case.starter:
+                self._deployment = self.enter_context(special(step.broker))
+            else:
+                starter = realistic if self.is_realistic(case) else on_loopback
+                self._deployment = self.enter_context(starter(step.broker, case.nodes))
+        self._previous, deployment = step, self._deployment
+        if not case.needs_new_cluster:  # The other rows wait after their setup, if they have to.
+            deployment.wait_until_balanced()
+        deployment.wait_until_idle()
+        return deployment
+
+    def discard(self) -> None:
+        """Stop the cluster, if one is running, and delete its data."""
+        self._previous = None
+        self.close()
+
+
 def run(
-    steps: Sequence[Step], limits: Limits, conditions: dict[str, str], on_result: Callable[[Results], None]
+    steps: Sequence[Step],
+    limits: Limits,
+    conditions: dict[str, str],
+    on_result: Callable[[Results], None],
+    *,
+    is_best_case: bool = False,
 ) -> Results:
     """Run all steps, even if some fail. Call ``on_result`` with the results so far after each."""
     results: Results = {}
     expected_s, started_at = estimate_seconds(steps, limits), time.monotonic()
-    with closing(Pool()) as pool:
+    with Clusters(is_best_case=is_best_case) as clusters:
         for at, step in enumerate(steps):
             # The speed so far corrects the estimate. The added minute limits the weight of the first steps.
             speed = (time.monotonic() - started_at + 60) / (sum(expected_s[:at]) + 60)
             minutes, seconds = divmod(round(sum(expected_s[at:]) * speed), 60)
             progress = f"[{at + 1}/{len(steps)}, about {minutes}:{seconds:02} left]"
             print(f"{progress} {step.case.key} on {step.subject}: ", end="", flush=True)
-            result = results.setdefault(step.case.key, Result(conditions))
+            setup = REALISTIC if clusters.is_realistic(step.case) else BEST_CASE
+            result = results.setdefault(step.case.key, Result({SETUP: setup, **conditions}))
             if step.case.starter is on_machines and (reason := unavailable_reason()):
                 result.skip_reason = reason
                 print(f"skipped: {reason}", flush=True)
             else:
-                outcome = _run_step(step, pool, limits, results)
+                outcome = _run_step(step, clusters, limits, results)
                 result.runs.setdefault(step.subject, []).append(outcome)
                 print(
                     f"FAILED: {outcome.error}" if outcome.error else _summarize(outcome.metrics), flush=True
@@ -151,13 +221,11 @@ def run(
     return results
 
 
-def _run_step(step: Step, pool: Pool, limits: Limits, results: Results) -> Run:
+def _run_step(step: Step, clusters: Clusters, limits: Limits, results: Results) -> Run:
     if step.prerequisite and results[step.prerequisite].error(step.subject):
         return Run(error="not attempted, because the previous point failed")
-    if step.case.needs_new_cluster:
-        pool.discard(step.case.starter, step.broker)
     try:
-        outcome = Run({name: float(f"{value:.5g}") for name, value in _measure(step, pool, limits).items()})
+        return Run({name: float(f"{value:.5g}") for name, value in _measure(step, clusters, limits).items()})
     except MeasurementError as error:
         outcome = Run(error=str(error))
     except TimeoutError:
@@ -165,19 +233,23 @@ def _run_step(step: Step, pool: Pool, limits: Limits, results: Results) -> Run:
     except Exception as error:  # Any failure of a broker is a result, and the other steps still have to run.
         traceback.print_exc(file=sys.stderr)
         outcome = Run(error=describe_error(error))
-    if outcome.error or step.discards_cluster:
-        pool.discard(step.case.starter, step.broker)
+    clusters.discard()
     return outcome
 
 
-def _measure(step: Step, pool: Pool, limits: Limits) -> Metrics:
-    os.sync()  # The previous step's unwritten pages would slow down this step's syncs.
+def _measure(step: Step, clusters: Clusters, limits: Limits) -> Metrics:
     if step.subject == DISK:
-        pool.suspend()
+        clusters.discard()
+        os.sync()
         return measure_disk(limits, LARGE_MESSAGE_BYTES)
-    deployment = pool.activate(step.case.starter, step.broker)
-    with closing(Trial(deployment, limits, "classic" if step.subject == CLASSIC else "quorum")) as trial:
-        return step.case.measure(trial)
+    deployment = clusters.provide(step)
+    os.sync()  # The previous step's unwritten pages would slow down this step's syncs.
+    queue_type = "classic" if step.subject == CLASSIC else "quorum"
+    with closing(Trial(deployment, limits, queue_type, step.run)) as trial:
+        metrics = step.case.measure(trial)
+    if deployment.console is not None and deployment.console.poll() is not None:
+        raise MeasurementError("the console has exited")
+    return metrics
 
 
 def describe_error(error: Exception) -> str:

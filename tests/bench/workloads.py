@@ -16,18 +16,23 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from brokers.embedded.engine.core.amqp.table import encode_table
-from tests.bench.deployments import Deployment
+from tests.bench.deployments import INITIAL_QUEUES, Deployment
 from tests.bench.load import NS_PER_S, PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import RawClient, long, method, short
 from tests.bench.results import SETUP_TIMED_OUT, Metrics, percentile
 
 T = TypeVar("T")
 
-FANOUT_EXCHANGE: Final = "amq.fanout"
+FANOUT_EXCHANGE: Final = "bench-fanout"
 RETAINED_PREFIX: Final = "retained"
 DECLARING_CONNECTIONS: Final = 12
 FILL_WINDOW: Final = 5000
+IMPORT_BATCH_QUEUES: Final = 200
 DISK_WRITE_BYTES: Final = 4 << 20
+RECOVERY_PHASES: Final = 2
+"""The length of the measurements before and after a failover, as a multiple of ``Limits.seconds``."""
+RECOVERY_SETTLE_PHASES: Final = 6
+"""The time from a node's return to the measurement, as a multiple of ``Limits.settle_s``: one minute."""
 MIN_FORECAST_S: Final = 10
 """A setup runs for this long before its speed is extrapolated."""
 FORECAST_MARGIN: Final = 1.5
@@ -44,6 +49,8 @@ class Limits:
     """The time for a reply, and for the outstanding confirms and deliveries after a measurement."""
     standby_scale: float = 1.0
     """The factor for the rate and the number of queues in the measurements with a standby."""
+    settle_s: float = 10.0
+    """The duration of the traffic that precedes a measurement with several queues, so that leaders can move."""
 
     @property
     def warmup_s(self) -> float:
@@ -74,7 +81,11 @@ class Workload:
 class Trial:
     """One measurement on one cluster. ``close`` closes its connections."""
 
-    def __init__(self, deployment: Deployment, limits: Limits, queue_type: str = "quorum") -> None:
+    def __init__(
+        self, deployment: Deployment, limits: Limits, queue_type: str = "quorum", run: int = 0
+    ) -> None:
+        self.run = run
+        """The number of the run. It selects the nodes of the clients of a single queue."""
         self.deployment = deployment
         self.limits = limits
         self.queue_type = queue_type
@@ -86,9 +97,21 @@ class Trial:
         self._sockets.close()
 
     def connect(self, node: int = 0) -> RawClient:
-        client = self.deployment.nodes[node % len(self.deployment.nodes)].connect()
+        return self.adopt(self.deployment.nodes[node % len(self.deployment.nodes)].connect())
+
+    def adopt(self, client: RawClient) -> RawClient:
+        """Give ``client`` the time limit for replies, and close it with the trial."""
         self._sockets.enter_context(client.socket).settimeout(self.limits.response_s)
         return client
+
+    def first_node(self, queue: str) -> int:
+        """Return the node of the first client of ``queue``. A load balancer gives each further one the next node.
+
+        Three runs cover each position relative to the leader once, which three random choices would rarely do.
+        """
+        if not self.deployment.is_realistic:
+            return 0
+        return (self.deployment.leader_of(queue) + 1 + self.run) % len(self.deployment.nodes)
 
     @property
     def setup_remaining_s(self) -> float:
@@ -112,8 +135,14 @@ class Trial:
             )
 
     def declare(self, queues: Sequence[str], arguments: Mapping[str, object], first: int = 0) -> None:
-        """Declare the queues from index ``first`` on. Queue i is declared through node i, modulo the nodes."""
-        table = encode_table({"x-queue-type": self.queue_type, **arguments})
+        """Create the queues from index ``first`` on. In the best case, queue i is declared through node i."""
+        arguments = {"x-queue-type": self.queue_type, **arguments}
+        if self.deployment.is_realistic:
+            for start in range(first, len(queues), IMPORT_BATCH_QUEUES):
+                self.check_setup_time(start, len(queues), "queues imported")
+                self.deployment.import_queues(queues[start : start + IMPORT_BATCH_QUEUES], arguments)
+            return
+        table = encode_table(arguments)
         clients = [self.connect(at) for at in range(first, len(queues))[:DECLARING_CONNECTIONS]]
         for start in range(first, len(queues), DECLARING_CONNECTIONS):
             self.check_setup_time(start, len(queues), "queues declared")
@@ -130,13 +159,34 @@ class Trial:
         self.declare(queues, arguments)
         yield queues
         self.close()
+        self.delete(queues)
+
+    def delete(self, queues: Sequence[str]) -> None:
+        self._call_for_each(queues, 40)
+
+    def purge(self, queues: Sequence[str]) -> None:
+        self._call_for_each(queues, 30)
+
+    def _call_for_each(self, queues: Sequence[str], method_id: int) -> None:
+        """Call a method of the queue class without flags on each queue, over several connections."""
         clients = [self.connect() for _ in queues[:DECLARING_CONNECTIONS]]
-        for start in range(0, count, len(clients)):
+        for start in range(0, len(queues), DECLARING_CONNECTIONS):
             batch = list(zip(clients, queues[start:], strict=False))
             for client, queue in batch:
-                client.socket.sendall(method(50, 40, b"\0\0" + short(queue) + b"\0"))
+                client.socket.sendall(method(50, method_id, b"\0\0" + short(queue) + b"\0"))
             for client, _ in batch:
-                client.expect(50, 41)
+                client.expect(50, method_id + 1)
+
+    def take_imported_queues(self, first: int, count: int) -> list[str]:
+        """Return ``count`` empty queues of a realistic cluster from index ``first`` on. Import the missing ones."""
+        deployment = self.deployment
+        while (present := len(deployment.imported_queues)) < first + count:
+            self.check_setup_time(present, first + count, "queues imported")
+            deployment.add_imported_queues(min(first + count - present, IMPORT_BATCH_QUEUES))
+        queues = deployment.imported_queues[first : first + count]
+        self.purge(sorted(deployment.used_queues.intersection(queues)))
+        deployment.used_queues.update(queues)
+        return queues
 
     def count_ready(self, queue: str, node: int = 0) -> int:
         client = self.connect(node)
@@ -179,8 +229,21 @@ def _share(items: Sequence[T], client: int, clients: int) -> Sequence[T]:
     return items[client % len(items) :: clients]
 
 
+def stagger(items: Sequence[T], nodes: int) -> list[T]:
+    """Reorder ``items`` so that one in ``nodes`` keeps its node if the nodes take both orders in turn."""
+    groups = [items[start : start + nodes] for start in range(0, len(items), nodes)]
+    return [
+        group[(at + shift) % len(group)] for shift, group in enumerate(groups, 1) for at in range(len(group))
+    ]
+
+
 class Traffic:
-    """The connected clients of a workload. A client uses the node through which its first queue was declared."""
+    """The connected clients of a workload.
+
+    In the best case, a client uses the node through which its first queue was declared. On a realistic cluster, the
+    clients use the nodes in turn. An imported queue has its clients on the same nodes in every measurement, like
+    that of an application, because a leader that has followed its traffic does not move again for minutes.
+    """
 
     def __init__(
         self, trial: Trial, workload: Workload, queues: Sequence[str], loop: Loop, has_messages: bool
@@ -188,11 +251,22 @@ class Traffic:
         self._has_messages = has_messages
         self._trial, self._workload, self.loop = trial, workload, loop
         self._copies = len(queues) if workload.is_fanout else 1
-        for number in range(workload.publishers):
-            trial.check_setup_time(number, workload.publishers, "publishers connected")
-            self._add_publisher(number % len(queues), _share(queues, number, workload.publishers))
-        for number in range(workload.consumers):
-            self._add_consumer(number % len(queues), _share(queues, number, workload.consumers))
+        self._needs_settling = len(queues) > 1 and trial.deployment.is_realistic
+        if workload.is_fanout:
+            declaration = b"\0\0" + short(FANOUT_EXCHANGE) + short("fanout") + b"\x02" + long(b"")
+            trial.connect().call(40, 10, declaration, 40, 11)
+        is_realistic = trial.deployment.is_realistic
+        first = trial.first_node(queues[0]) if len(queues) == 1 else 0
+        consumed = stagger(queues, len(trial.deployment.nodes)) if is_realistic else queues
+        for add, clients, ordered, start, role in (
+            (self._add_publisher, workload.publishers, queues, first, "publishers"),
+            (self._add_consumer, workload.consumers, consumed, first + (len(queues) == 1), "consumers"),
+        ):
+            for number in range(clients):
+                trial.check_setup_time(number, clients, f"{role} connected")
+                add(
+                    start + number if is_realistic else number % len(queues), _share(ordered, number, clients)
+                )
 
     def _add_publisher(self, node: int, queues: Sequence[str]) -> None:
         workload, client = self._workload, self._trial.connect(node)
@@ -219,13 +293,19 @@ class Traffic:
         consumer = Consumer(self.loop, client.socket, workload.size, acks_each=workload.acks_each)
         self.loop.consumers.append(consumer)
 
-    def saturate(self) -> Metrics:
+    def _take_warmup_s(self) -> float:
+        """Return the length of the next warm-up. The first one with several queues is the settle phase."""
+        limits, needs_settling = self._trial.limits, self._needs_settling
+        self._needs_settling = False
+        return max(limits.warmup_s, limits.settle_s) if needs_settling else limits.warmup_s
+
+    def saturate(self, warmup_s: float | None = None, seconds: float | None = None) -> Metrics:
         """Keep every publisher's window full. The rate is the lower of the confirm rate and the delivery rate."""
         loop, limits = self.loop, self._trial.limits
         loop.set_window(self._workload.window)
-        loop.run_for(limits.warmup_s)
+        loop.run_for(self._take_warmup_s() if warmup_s is None else warmup_s)
         confirmed, delivered, meter = loop.confirmed, loop.delivered, CpuMeter(self._trial.deployment)
-        loop.run_for(limits.seconds)
+        loop.run_for(seconds or limits.seconds)
         # A stall lowers the rate. It is a failure only if it outlasts the time limit.
         loop.run_until(lambda: loop.confirmed > confirmed and loop.delivered > delivered, limits.response_s)
         metrics = meter.metrics(min(loop.confirmed - confirmed, (loop.delivered - delivered) / self._copies))
@@ -237,7 +317,7 @@ class Traffic:
         loop, limits = self.loop, self._trial.limits
         loop.confirms.clear()
         loop.deliveries.clear()
-        warmup, count = int(rate * limits.warmup_s), max(min_samples, int(rate * limits.seconds))
+        warmup, count = int(rate * self._take_warmup_s()), max(min_samples, int(rate * limits.seconds))
         loop.run_paced(rate, warmup, warmup_start_ns := time.perf_counter_ns())
         start_ns, meter = warmup_start_ns + round(warmup * NS_PER_S / rate), CpuMeter(self._trial.deployment)
         lags_ns = loop.run_paced(rate, count, start_ns)
@@ -306,7 +386,13 @@ def fill(trial: Trial, queue: str, count: int, size: int, properties: bytes = PE
 
 
 @contextmanager
-def _queues_for(trial: Trial, workload: Workload) -> Iterator[list[str]]:
+def queues_for(trial: Trial, workload: Workload) -> Iterator[list[str]]:
+    """Provide the queues of ``workload``. On a realistic cluster, a group of queues has had its failover."""
+    if trial.deployment.is_realistic and workload.queues > 1:
+        # A fan-out has its publisher on another node than most of the other rows' queues, so it has its own.
+        first = INITIAL_QUEUES - workload.queues if workload.is_fanout else 0
+        yield trial.take_imported_queues(first, workload.queues)
+        return
     if not workload.retains_queues:
         with trial.temporary_queues(workload.queues, workload.arguments) as queues:
             yield queues
@@ -327,7 +413,7 @@ def measure_traffic(
 ) -> Metrics:
     """Measure the latency at ``paced_rate``, if given, and the max throughput, if ``saturates``."""
     metrics: Metrics = {}
-    with _queues_for(trial, workload) as queues:
+    with queues_for(trial, workload) as queues:
         if workload.backlog:
             fill(trial, queues[0], workload.backlog, workload.size)
         with connect_traffic(trial, workload, queues, has_messages=bool(workload.backlog)) as traffic:
@@ -335,6 +421,8 @@ def measure_traffic(
                 metrics |= traffic.pace(paced_rate, min_samples)
             if saturates:
                 metrics |= traffic.saturate()
+        if workload.is_fanout:
+            trial.connect().call(40, 20, b"\0\0" + short(FANOUT_EXCHANGE) + b"\0", 40, 21)
         if workload.backlog:
             trial.close()
             trial.wait_for_ready(queues[0], range(workload.backlog, workload.backlog + 1))
@@ -343,15 +431,39 @@ def measure_traffic(
     return metrics
 
 
+def measure_recovery(trial: Trial, workload: Workload) -> Metrics:
+    """Compare the max throughput before a node is killed with that after its return. All clients reconnect."""
+    limits = trial.limits
+    with queues_for(trial, workload) as queues:
+        with connect_traffic(trial, workload, queues) as traffic:
+            before = traffic.saturate(seconds=RECOVERY_PHASES * limits.seconds)["rate"]
+        trial.close()
+        trial.deployment.kill_and_restart(1)
+        measure_at = time.monotonic() + RECOVERY_SETTLE_PHASES * limits.settle_s
+        with closing(Trial(trial.deployment, limits, run=trial.run)) as later:
+            later.purge(queues)
+            with connect_traffic(later, workload, queues) as traffic:
+                after = traffic.saturate(measure_at - time.monotonic(), RECOVERY_PHASES * limits.seconds)[
+                    "rate"
+                ]
+    return {"relative_percent": 100 * after / before, "before_rate": before, "after_rate": after}
+
+
 def measure_queue_churn(trial: Trial) -> Metrics:
-    """Declare and delete a server-named exclusive queue, one after another."""
-    client = trial.connect()
+    """Declare a server-named exclusive queue, consume, publish, receive and delete it, one after another."""
+    client, body = trial.connect(trial.run), b"x" * 1024
 
     def churn(seconds: float) -> int:
         count, deadline = 0, time.perf_counter() + seconds
         while time.perf_counter() < deadline:
             reply = client.call(50, 10, b"\0\0" + short("") + b"\x04" + long(b""), 50, 11)
-            client.call(50, 40, b"\0\0" + reply[: 1 + reply[0]] + b"\0", 50, 41)
+            queue = reply[1 : 1 + reply[0]].decode()
+            # The consumer acknowledges nothing (no-ack), and has a new tag because it is never canceled.
+            client.call(60, 20, b"\0\0" + short(queue) + short(queue) + b"\x02" + long(b""), 60, 21)
+            client.socket.sendall(client.publish_frames(queue, body, persistent=False))
+            if client.receive() != body:
+                raise MeasurementError("an exclusive queue delivered another message than the published one")
+            client.call(50, 40, b"\0\0" + short(queue) + b"\0", 50, 41)
             count += 1
         return count
 
@@ -380,7 +492,8 @@ def measure_outage(trial: Trial) -> Metrics:
     before = len(waits_s)
     trial.deployment.nodes[leader].send_signal(signal.SIGSTOP)
     publish_for(trial.limits.seconds)
-    trial.deployment.resume()
+    trial.deployment.nodes[leader].send_signal(signal.SIGCONT)
+    trial.deployment.wait_until_ready()
     # A broker may store the message that was in flight twice.
     trial.wait_for_ready(queue, range(len(waits_s), len(waits_s) + 2))
     return {"outage_ms": max(waits_s[before:]) * 1000}

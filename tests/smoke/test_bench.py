@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import builds, mqtt, results
+from tests.bench import builds, idle, mqtt, results
 from tests.bench.__main__ import main
 from tests.bench.cases import MQTT, STANDBY
 from tests.bench.deployments import on_loopback
@@ -19,15 +19,27 @@ pytestmark = pytest.mark.extended
 
 
 def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
-    options = "--only latency connections --max-point 1 --runs 1 --seconds 0.3 --no-rabbitmq"
+    options = "--only latency connections --best-case --max-point 1 --runs 1 --seconds 0.3 --no-rabbitmq"
 
     assert main([*options.split(), "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
 
     stored = results.load(tmp_path / results.RESULTS_FILE)
     assert list(stored) == ["latency", "connections/1"]
     assert stored["latency"].median(INTERPRETED, "node3_cpu_us")
-    assert "| Median confirm latency at 1,000/s |" in (tmp_path / "performance.md").read_text()
+    assert "| Median confirm latency at 1,000/s† |" in (tmp_path / "benchmark-results.md").read_text()
     assert (tmp_path / "img" / "bench-connections.svg").exists()
+
+
+def test_realistic_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MQ_BALANCE_AFTER", "0")
+    monkeypatch.setattr(idle, "QUEUES", 150)
+    keys = ["fanout", "exclusive-queue", "celery", "rpc", "celery-reconnect", "after-failover", "idle-queues"]
+    options = "--runs 1 --seconds 0.3 --settle 0.3 --no-rabbitmq"
+
+    assert main([*options.split(), "--only", *keys, "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
+
+    stored = results.load(tmp_path / results.RESULTS_FILE)
+    assert [key for key, result in stored.items() if result.is_realistic] == keys
 
 
 def test_standby_rows_are_measured(tmp_path: Path) -> None:
@@ -40,9 +52,9 @@ def test_standby_rows_are_measured(tmp_path: Path) -> None:
 
 
 def test_mqtt_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mqtt, "IDLE_CONNECTIONS", 200)
+    monkeypatch.setattr(idle, "CONNECTIONS", 200)
     monkeypatch.setattr(mqtt, "SESSIONS", 200)
-    options = "--only mqtt --runs 1 --seconds 0.3 --no-rabbitmq"
+    options = "--only mqtt --best-case --runs 1 --seconds 0.3 --no-rabbitmq"
 
     assert main([*options.split(), "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
 

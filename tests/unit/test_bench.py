@@ -11,17 +11,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.bench import builds, report, results, runner, workloads
-from tests.bench.cases import TABLE, TARGETS
-from tests.bench.deployments import Deployment
+from tests.bench import builds, celery_tasks, report, results, runner, workloads
+from tests.bench.cases import ROWS, TABLE, TARGETS
+from tests.bench.deployments import Deployment, Node
 from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import frame, method
 from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, INTERPRETED, RABBITMQ, Result, Run
 
 pytestmark = pytest.mark.integration
 
-CASES = {case.key: case for case in TABLE}
+CASES = {case.key: case for case in ROWS}
+MAX_PAGE_WORDS = 1500
 FAILED = Run(error="12 of 100 queues declared")
 Wire = tuple[Loop, socket.socket, socket.socket]
 
@@ -72,10 +72,47 @@ def test_publisher_counts_out_of_order_confirms_once_and_fails_on_a_nack(wire: W
         publisher.read()
 
 
-def test_plan_alternates_the_subjects_of_a_row() -> None:
-    steps = runner.plan(["awaited"], 2, BROKERS, max_point=0, interpreted_runs=1)
+def test_plan_finishes_one_broker_before_the_next_and_alternates_the_rows() -> None:
+    steps = runner.plan(["window", "awaited"], 2, BROKERS, max_point=0)
 
-    assert [step.subject for step in steps] == [*BROKERS, CLASSIC, COMPILED, RABBITMQ, CLASSIC]
+    assert [(step.subject, step.case.key) for step in steps] == [
+        *[(COMPILED, "window"), (COMPILED, "awaited")] * 2,
+        *[(RABBITMQ, "window"), (RABBITMQ, "awaited"), (CLASSIC, "awaited")] * 2,
+        (INTERPRETED, "window"),
+    ]
+
+
+def test_a_third_of_the_queues_have_both_clients_on_one_node() -> None:
+    consumed = workloads.stagger(range(99), 3)
+
+    assert sorted(consumed) == list(range(99))
+    assert sum(queue % 3 == at % 3 for at, queue in enumerate(consumed)) == 33
+
+
+def test_three_runs_cover_each_position_of_a_client_relative_to_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Deployment, "is_realistic", True)
+    deployment = Deployment([Node(port, list) for port in range(3)], leader_of=lambda queue: 1)
+
+    trials = [workloads.Trial(deployment, workloads.Limits(), run=run) for run in range(3)]
+
+    assert [trial.first_node("queue") for trial in trials] == [2, 0, 1]
+
+
+def test_gap_of_a_worker_that_never_resumes_lasts_until_the_end() -> None:
+    assert celery_tasks.longest_gap_ms([0, 2_000_000, 3_000_000], 1_000_000, 9_000_000) == 6
+
+
+def test_estimate_of_cores_rounds_up_and_marks_the_best_case() -> None:
+    one_queue = result_of("node1_cpu_us", {COMPILED: 10, RABBITMQ: 65})
+    many_queues = result_of("node1_cpu_us", {COMPILED: 100, RABBITMQ: 240})
+    many_queues.conditions[results.SETUP] = results.REALISTIC
+
+    table = report.render_parts({"window": one_queue, "30-queues": many_queues})["cores"]
+
+    assert "window 500† | 10 µs | 65 µs | at least 7 |" in table
+    assert "awaited | 100 µs | 240 µs | 3 |" in table
 
 
 def test_plan_measures_everything_once_on_the_selected_build() -> None:
@@ -119,12 +156,12 @@ def test_classic_queue_and_p99_have_their_own_targets() -> None:
         "size/16": result_of("confirm_p99_ms", {COMPILED: 11, INTERPRETED: 1, RABBITMQ: 10}),
     }
 
-    rows = [line.strip("| ").split(" | ") for line in report.render_targets(stored).splitlines()[2:]]
+    rows = [line.strip("| ").split(" | ") for line in report.render_targets(stored).splitlines()[2:-2]]
 
     assert [(row[2], row[4]) for row in rows] == [
         ("3.00", "met"),
-        ("0.750", "**missed**"),
         ("1.10", "**missed**"),
+        ("0.750", "**missed**"),
     ]
 
 
@@ -174,15 +211,15 @@ def test_sweep_shows_losses_and_failures_and_renders_reproducibly(tmp_path: Path
             runs={COMPILED: [FAILED], RABBITMQ: [Run(error=f"9 stored {results.SETUP_TIMED_OUT} 1 s")]}
         ),
     }
-    paths = [tmp_path / "performance.md", tmp_path / "img" / "bench-queues.svg"]
+    paths = [tmp_path / "benchmark-sweeps.md", tmp_path / "img" / "bench-queues.svg"]
 
     report.write(stored, tmp_path)
     page, plot = (path.read_text() for path in paths)
     report.write(stored, tmp_path)
 
-    assert "| Queues | 10 | 10 | 10 | none |" in page
+    assert "| Queues† | 10 | 10 | 10 | none |" in page
     assert f"- At 100, RabbitMQ: `{FAILED.error}`" in page
-    assert "| 1,000 | failed |  | not measured |" in page
+    assert "| 1,000† | failed | not measured |" in page
     assert "RabbitMQ has no result" in plot
     assert [path.read_text() for path in paths] == [page, plot]
 
@@ -197,14 +234,23 @@ def test_rerun_replaces_only_its_own_rows_and_sweeps(tmp_path: Path) -> None:
 
 
 def test_page_without_markers_is_rejected() -> None:
-    with pytest.raises(ValueError, match="add the lines <!-- begin table"):
-        report.render_page("# Performance\n", {})
+    with pytest.raises(ValueError, match="add the lines <!-- begin summary"):
+        report.render_page(report.PAGE_FILE, "# Performance\n", {})
 
 
-def test_performance_page_matches_the_stored_results() -> None:
-    docs = PROJECT_ROOT / "docs"
-    page = (docs / report.PAGE_FILE).read_text(encoding="utf-8")
+@pytest.mark.parametrize("file", report.PAGES)
+def test_page_matches_the_stored_results(file: str) -> None:
+    page = (report.DOCS / file).read_text(encoding="utf-8")
 
-    rendered = report.render_page(page, results.load(docs / results.RESULTS_FILE))
+    rendered = report.render_page(file, page, results.load(report.DOCS / results.RESULTS_FILE))
 
     assert page == rendered, "run: python -m tests.bench --render"
+
+
+def test_performance_page_is_short_with_a_result_in_every_cell() -> None:
+    page = (report.DOCS / report.PAGE_FILE).read_text(encoding="utf-8")
+    run = Run({"node1_cpu_us": 1} | {case.metric: 1 for case in ROWS})
+    complete = {case.key: Result(runs={subject: [run] for subject in BROKERS}) for case in ROWS}
+
+    for text in (page, report.render_page(report.PAGE_FILE, page, complete)):
+        assert len(text.split()) <= MAX_PAGE_WORDS, "move details to docs/benchmark-results.md"
