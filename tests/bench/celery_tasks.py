@@ -25,7 +25,7 @@ from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_paren
 from tests.bench import celery_app
 from tests.bench.load import MeasurementError
 from tests.bench.results import Metrics
-from tests.bench.workloads import CpuMeter, Trial
+from tests.bench.workloads import CpuMeter, Limits, Trial
 
 DELAY_QUEUES: Final = [level_name(level) for level in range(MAX_NUMBER_OF_BITS_TO_USE)]
 POLL_INTERVAL_S: Final = 0.01
@@ -123,7 +123,7 @@ def _application(trial: Trial) -> Iterator[Application]:
 
 
 def _send_task(producer: Celery, seconds: float = 0) -> None:
-    producer.send_task(celery_app.TASK, [seconds])
+    producer.send_task(celery_app.TASK, [seconds], confirm_timeout=Limits.response_s)
 
 
 def measure_throughput(trial: Trial) -> Metrics:

@@ -14,7 +14,8 @@ from tests.bench.workloads import Trial, Workload, queues_for
 
 CONNECTIONS = 20_000
 QUEUES = 10_000
-RESERVED_DESCRIPTORS: Final = 200
+RESERVED_DESCRIPTORS: Final = 400
+"""The files that a node needs for its log, its peers and the console."""
 PHASES: Final = 4
 """The length of a measurement as a multiple of ``Limits.seconds``. It must cover the brokers' periodic work."""
 QUEUE_SETTLE_PHASES: Final = 3
