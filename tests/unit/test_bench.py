@@ -249,7 +249,7 @@ def test_page_matches_the_stored_results(file: str) -> None:
 
 def test_performance_page_is_short_with_a_result_in_every_cell() -> None:
     page = (report.DOCS / report.PAGE_FILE).read_text(encoding="utf-8")
-    run = Run({"node1_cpu_us": 1} | {case.metric: 1 for case in ROWS})
+    run = Run({"node1_cpu_us": 1.0} | {case.metric: 1.0 for case in ROWS})
     complete = {case.key: Result(runs={subject: [run] for subject in BROKERS}) for case in ROWS}
 
     for text in (page, report.render_page(report.PAGE_FILE, page, complete)):
