@@ -42,6 +42,7 @@ FROZEN_FRACTION: Final = 0.7
 SLOW_TASK_S: Final = 0.2
 FAULT_MARGIN_S: Final = 90
 """The backlog lasts this much longer than the faults, because a node may start slowly."""
+LOG_TAIL_CHARACTERS: Final = 3000
 _TIMESTAMP: Final = struct.Struct(">Q")
 
 
@@ -97,12 +98,15 @@ class Application(ExitStack):
         self.callback(worker.kill)
         return worker
 
+    def print_logs(self) -> None:
+        for worker in self._workers:
+            print(worker.log.read_text(errors="replace")[-LOG_TAIL_CHARACTERS:], file=sys.stderr)
+
     def wait_for(self, condition: Callable[[], bool], description: str) -> None:
         """Raise ``MeasurementError`` unless ``condition`` becomes true within the time limit of a setup."""
         timeout_s = self._trial.limits.setup_s
         if not _wait_for(condition, timeout_s):
-            for worker in self._workers:
-                print(worker.log.read_text(errors="replace")[-3000:], file=sys.stderr)
+            self.print_logs()
             raise MeasurementError(f"not within {timeout_s:g} s: {description}")
 
 
@@ -220,7 +224,8 @@ def measure_faults(trial: Trial) -> Metrics:
         def count_resumed() -> int:
             return sum(worker.completed > count for worker, count in before.items())
 
-        _wait_for(lambda: count_resumed() == len(workers), trial.limits.response_s)
+        if not _wait_for(lambda: count_resumed() == len(workers), trial.limits.response_s):
+            application.print_logs()
         end_ns, times_ns = time.monotonic_ns(), [worker.completion_times_ns() for worker in workers]
         if sum(map(len, times_ns)) >= backlog:
             raise MeasurementError(f"the backlog of {backlog:,} tasks did not outlast the faults")
