@@ -193,9 +193,9 @@ def _count_elections(deployment: Deployment) -> int:
     """Return the number of elections that all nodes of mqconsole but the first have started."""
     if (cluster := deployment.cluster) is None:
         return 0
-    rows = (
-        row for name in cluster.names[1:] for row in cluster.snapshot(name)["nodes"] if row["name"] == name
-    )
+    # BuildCluster.snapshot would fail, because the first node has been killed.
+    snapshots = {name: cluster.control.call("snapshot", node=name) for name in cluster.names[1:]}
+    rows = (row for name, snapshot in snapshots.items() for row in snapshot["nodes"] if row["name"] == name)
     return sum(row["elections"] for row in rows)
 
 
