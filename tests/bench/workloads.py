@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import signal
 import statistics
 import struct
@@ -141,7 +142,12 @@ class Trial:
             for start in range(first, len(queues), IMPORT_BATCH_QUEUES):
                 self.check_setup_time(start, len(queues), "queues imported")
                 self.deployment.import_queues(queues[start : start + IMPORT_BATCH_QUEUES], arguments)
-            return
+        else:
+            self._declare_through_nodes(queues, arguments, first)
+
+    def _declare_through_nodes(
+        self, queues: Sequence[str], arguments: Mapping[str, object], first: int = 0
+    ) -> None:
         table = encode_table(arguments)
         clients = [self.connect(at) for at in range(first, len(queues))[:DECLARING_CONNECTIONS]]
         for start in range(first, len(queues), DECLARING_CONNECTIONS):
@@ -178,11 +184,12 @@ class Trial:
                 client.expect(50, method_id + 1)
 
     def take_imported_queues(self, first: int, count: int) -> list[str]:
-        """Return ``count`` empty queues of a realistic cluster from index ``first`` on. Import the missing ones."""
+        """Return ``count`` empty queues of a realistic cluster from index ``first`` on. Add the missing ones."""
         deployment = self.deployment
-        while (present := len(deployment.imported_queues)) < first + count:
-            self.check_setup_time(present, first + count, "queues imported")
-            deployment.add_imported_queues(min(first + count - present, IMPORT_BATCH_QUEUES))
+        if missing := [f"added-{number}" for number in range(len(deployment.imported_queues), first + count)]:
+            # An import of thousands of queues takes too long. After the shuffle, the declaring nodes do not matter.
+            self._declare_through_nodes(missing, {"x-queue-type": self.queue_type})
+            deployment.imported_queues += random.Random(count).sample(missing, len(missing))
         queues = deployment.imported_queues[first : first + count]
         self.purge(sorted(deployment.used_queues.intersection(queues)))
         deployment.used_queues.update(queues)
