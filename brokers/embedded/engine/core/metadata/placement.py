@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 DEFAULT_REPLICAS = 3
 MAX_LEADER_SURPLUS: Final = 8
 """The max difference in leader counts that concurrent declarations may create between two nodes."""
-MIN_WINDOW_MESSAGES: Final = 100
+MIN_WINDOW_MESSAGES: Final = 20
 """A queue with fewer publishes and deliveries in a sampling window prefers no node."""
 PREFERENCE_MARGIN: Final = 0.3
 """A node is as good as the busiest one if their traffic differs by less than this share of the queue's traffic."""

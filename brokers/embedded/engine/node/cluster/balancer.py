@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+from collections import defaultdict, deque
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -35,8 +35,8 @@ ROUND_INTERVAL_S = 1.0
 MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 60.0, 86_400.0
 """The delay after a failed transfer of a queue. It doubles each time, because an attempt can pause publishers."""
 PREFERENCES_FORMAT = 17
-WINDOW_S = 2.0
-"""The length of a traffic sample. A preference needs two consecutive ones."""
+WINDOW_S, WINDOW_COUNT = 1.5, 4
+"""The length of a traffic sample, and the number of consecutive samples that a preference needs."""
 PREFERENCE_TTL_S = 600.0
 """The time for which an idle queue keeps its preference, so that bursts do not move its leader back and forth."""
 HOLD_S = 600.0
@@ -66,7 +66,7 @@ class Balancer:
         self._slow_nodes: set[int] = set()
         """Nodes whose disks are much slower than those of the other nodes."""
         self._next_round_at = self._next_sample_at = 0.0
-        self._previous_window: dict[int, dict[int, int]] = {}
+        self._windows: deque[dict[int, dict[int, int]]] = deque([{}] * WINDOW_COUNT, WINDOW_COUNT)
         self._preferences: dict[int, tuple[list[int], float]] = {}
         """The preferred nodes of each recently busy queue, and the time at which they expire."""
         self._held_until: dict[int, float] = {}
@@ -118,12 +118,12 @@ class Balancer:
         for (group, node), count in self._queues.traffic.items():
             window[group][node] = count
         self._queues.traffic.clear()
+        self._windows.append(window)
         preferences = {
             group: sorted(nodes)
-            for group, messages in window.items()
-            if (nodes := find_preferred_nodes((messages, self._previous_window.get(group, {}))))
+            for group in window
+            if (nodes := find_preferred_nodes(sample.get(group, {}) for sample in self._windows))
         }
-        self._previous_window = window
         if preferences:
             self._announce(Notice(preferences=preferences))
 
