@@ -1,4 +1,4 @@
-"""Queue leaders follow their clients."""
+"""Queue leaders follow their publishers."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from tests.sim.commands import run_module
 pytestmark = pytest.mark.integration
 
 
-def test_leaders_follow_their_clients_without_redeliveries_and_respect_a_manual_transfer() -> None:
+def test_leaders_follow_their_publishers_without_redeliveries_and_respect_a_manual_transfer() -> None:
     run_module("tests.sim.system.following", "1")

@@ -1,4 +1,4 @@
-"""Checks that queue leaders follow their clients, and that the clients do not notice. See decision 0142."""
+"""Checks that queue leaders follow their publishers, and that the clients do not notice. See decision 0142."""
 
 from __future__ import annotations
 

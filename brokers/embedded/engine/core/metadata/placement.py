@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 DEFAULT_REPLICAS = 3
 MAX_LEADER_SURPLUS: Final = 8
 """The max difference in leader counts that concurrent declarations may create between two nodes."""
-MIN_WINDOW_MESSAGES: Final = 20
-"""A queue with fewer publishes and deliveries in a sampling window prefers no node."""
+MIN_WINDOW_MESSAGES: Final = 10
+"""A queue with fewer publishes in a sampling window prefers no node."""
 PREFERENCE_MARGIN: Final = 0.3
 """A node is as good as the busiest one if their traffic differs by less than this share of the queue's traffic."""
 MAX_BUSY_SHARE: Final = 1.25
@@ -172,10 +172,10 @@ def plan_rebalance(
 
 
 def find_preferred_nodes(windows: Iterable[Mapping[int, int]]) -> set[int]:
-    """Return the nodes on which a queue's leader would be close to its clients, or none if it is not steadily busy.
+    """Return the nodes with most of a queue's publishes, or none if the queue is not steadily busy.
 
-    Each window has the number of messages that the clients on each node have published or received. A node
-    needs to be among the busiest in only one window, so that a burst elsewhere does not move the leader.
+    Each window has the number of messages that the clients on each node have published. A node needs to be among
+    the busiest in only one window, so that a burst elsewhere does not move the leader.
     """
     preferred: set[int] = set()
     for messages in windows:

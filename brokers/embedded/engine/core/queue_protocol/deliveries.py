@@ -257,7 +257,6 @@ class Deliveries:
 
     def _record_delivery(self, consumer: ConsumerState, first: int, end: int, redelivered: bool) -> None:
         self.delivered += end - first
-        self._publishes.traffic[self._group, consumer.key[0]] += end - first
         if redelivered:
             self.redelivered += end - first
         event = MessageEvent.REDELIVERED if redelivered else MessageEvent.DELIVERED

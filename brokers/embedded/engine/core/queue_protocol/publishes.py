@@ -42,7 +42,7 @@ class Publishes:
         self.is_held: Callable[[], bool] = bool
         """Returns whether confirms must wait, because the standby site may have taken over (see ``site_guard``)."""
         self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
-        """The messages that clients have published or received, by group and node. See ``Queues.traffic``."""
+        """The messages that clients have published, by group and node. See ``Queues.traffic``."""
         self.withheld: list[tuple[int, m.Publish]] | None = None
         """The publishes that wait while the queue is emptied for a leadership transfer, or None at other times.
 

@@ -1,4 +1,4 @@
-"""Gradually moves queue leaders to the nodes of their clients, and keeps them balanced. See decision 0142.
+"""Gradually moves queue leaders to the nodes of their publishers, and keeps them balanced. See decision 0142.
 
 Each leader's node samples the traffic, and announces the preferred nodes of its busy queues to all nodes.
 """
@@ -223,7 +223,9 @@ class Balancer:
         counts = self.leaders().values()
         self._is_following |= bool(following) and max(counts) - min(counts) <= 1
         if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], if_empty=if_empty):
-            _log.info("moved %d queue leaders to their clients, or to rebalance the cluster", len(completed))
+            _log.info(
+                "moved %d queue leaders to their publishers, or to rebalance the cluster", len(completed)
+            )
 
     async def move(self, max_moves: int, deadline: float) -> list[LeaderTransfer]:
         """Execute up to ``max_moves`` planned transfers before ``deadline`` (loop time). Return those done."""

@@ -119,7 +119,7 @@ class Queues:
         self.unmeasured: dict[int, None] = {}
         """The replicas whose size may have changed. ``Shares`` clears it."""
         self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
-        """The messages that the local leaders have exchanged with each node. ``Balancer`` clears it."""
+        """The messages that the local leaders have accepted from each node. ``Balancer`` clears it."""
         self.hello_count = 0
         """Increases whenever a queue may have a new leader."""
         self.on_growth: Callable[[], object] = bool
