@@ -10,4 +10,8 @@ pytestmark = pytest.mark.integration
 
 
 def test_leaders_follow_their_publishers_without_redeliveries_and_respect_a_manual_transfer() -> None:
-    run_module("tests.sim.system.following", "1")
+    run_module("tests.sim.system.following", "follow")
+
+
+def test_a_returned_node_regains_leaders_that_never_become_empty() -> None:
+    run_module("tests.sim.system.following", "rebalance")

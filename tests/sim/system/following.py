@@ -7,7 +7,7 @@ import logging
 import sys
 import tempfile
 from collections import Counter
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -58,13 +58,30 @@ async def run_traffic(world: World, queue: str, node: str, received: list[tuple[
         await asyncio.sleep(BATCH_INTERVAL_S)
 
 
-async def run(world: World) -> None:
+async def rebalance_refusing_queues(world: World) -> None:
+    """Check that a node regains its leaders although every queue is busy and refuses to follow its traffic."""
     from tests.sim.system.clients import Client
 
-    logging.getLogger("brokers").addHandler(world.errors)
-    for name in world.names:
-        world.start(name)
-    await world.until(world.is_ready, "all nodes are ready")
+    client = await Client.connect(world.config.node("node1").amqp)
+    for queue in BUSY_QUEUES:
+        await client.declare(queue, {"x-queue-leader-locator": "balanced", "x-max-length": 10})
+    world.kill("node3")
+    await world.until(lambda: len(set(find_leaders(world).values()) - {"node3"}) == 2, "node3 is replaced")
+    await asyncio.sleep(2)
+    world.start("node3")
+    await asyncio.sleep(20)
+    clients = [await Client.connect(world.config.node(name).amqp) for name in world.names]
+    # The balancer resumes 30 s after the return. By then, every queue prefers all nodes.
+    for _ in range(40):
+        for client, queue, _ in product(clients, BUSY_QUEUES, range(2)):
+            client.publish(queue, b"")
+        await asyncio.sleep(0.5)
+    assert sorted(find_leaders(world).values()) == world.names
+
+
+async def follow_publishers(world: World) -> None:
+    from tests.sim.system.clients import Client
+
     client = await Client.connect(world.config.node("node1").amqp)
     for queue in (*BUSY_QUEUES, *IDLE_QUEUES):
         await client.declare(queue, {"x-queue-leader-locator": "balanced"})
@@ -97,19 +114,27 @@ async def run(world: World) -> None:
     await asyncio.sleep(10)
     assert sum(node.replication.elections for node in world.nodes.values()) == elections
     assert all(task.cancel() for task in tasks)
+
+
+async def run(world: World, scenario: str) -> None:
+    logging.getLogger("brokers").addHandler(world.errors)
+    for name in world.names:
+        world.start(name)
+    await world.until(world.is_ready, "all nodes are ready")
+    await {"follow": follow_publishers, "rebalance": rebalance_refusing_queues}[scenario](world)
     assert not world.errors.messages, world.errors.messages
 
 
-def main(seed: int) -> None:
-    loop, network, rng = simulate_machine(seed, False, "")
+def main(scenario: str) -> None:
+    loop, network, rng = simulate_machine(1, False, "")
     for module, name, value in unscaled_limits:
         setattr(module, name, value)
 
     from tests.sim.system.world import World
 
     with tempfile.TemporaryDirectory(dir=find_disk_folder()) as home:
-        loop.run(run(World(loop, network, rng, Path(home), 0)))
+        loop.run(run(World(loop, network, rng, Path(home), 0), scenario))
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(sys.argv[1])

@@ -296,6 +296,7 @@ class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
                     "Queue leaders will be rebalanced automatically, a few at a time, after a node returns "
                     "and catches up."
                 ),
+                _("Busy queues will also move to the node of their publishers, which pauses those briefly."),
                 _("Leadership will move without confirmation. Clients receive no errors."),
             ]
             if is_enabled

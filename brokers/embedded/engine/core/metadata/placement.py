@@ -149,6 +149,12 @@ def leaders_by_node(leaders: Mapping[int, int], eligible: Collection[int]) -> di
     return {node: counts[node] for node in sorted(eligible)}
 
 
+def is_balanced(leaders: Mapping[int, int], eligible: Collection[int]) -> bool:
+    """Return whether only ``eligible`` nodes lead groups, and none leads two more than another."""
+    counts = leaders_by_node(leaders, eligible).values()
+    return sum(counts) == len(leaders) and max(counts, default=0) - min(counts, default=0) <= 1
+
+
 def plan_rebalance(
     leaders: Mapping[int, int],
     replicas: Mapping[int, Collection[int]],
@@ -200,11 +206,6 @@ def plan_placement(
     The result is as balanced as that of ``plan_rebalance``, whose arguments this function shares. Groups in
     ``held`` move only for that balance. Planning again after all transfers returns none.
     """
-
-    def is_balanced(targets: Mapping[int, int]) -> bool:
-        counts = leaders_by_node(targets, eligible).values()
-        return sum(counts) == len(targets) and max(counts, default=0) - min(counts, default=0) <= 1
-
     choices = {
         group: [node for node in preferences[group] if node in eligible and node in replicas[group]]
         for group in sorted(preferences.keys() & leaders.keys())
@@ -213,11 +214,11 @@ def plan_placement(
     targets = {**leaders, **placed}
     # An idle queue's transfer delays no client. A placed queue moves only if nothing else restores the balance.
     for fixed in ({*choices, *held}, placed, set()):
-        if is_balanced(targets):
+        if is_balanced(targets, eligible):
             break
         moves = plan_rebalance(targets, replicas, eligible, {*excluded, *fixed})
         targets |= {move.group: move.target for move in moves}
-    if not is_balanced(targets) and any(leaders[group] != node for group, node in placed.items()):
+    if not is_balanced(targets, eligible) and any(leaders[group] != node for group, node in placed.items()):
         return plan_placement(leaders, replicas, eligible, preferences, excluded, {*held, *choices})
     return [
         LeaderTransfer(group, leaders[group], target)

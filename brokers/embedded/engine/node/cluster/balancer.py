@@ -17,6 +17,7 @@ from brokers.embedded.engine.core.metadata.placement import (
     LeaderTransfer,
     SlowDiskDetector,
     find_preferred_nodes,
+    is_balanced,
     leaders_by_node,
     plan_placement,
 )
@@ -32,8 +33,10 @@ if TYPE_CHECKING:
 MOVES_PER_ROUND = 24
 MAX_CONCURRENT_MOVES = 8
 ROUND_INTERVAL_S = 1.0
-MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 60.0, 86_400.0
-"""The delay after a failed transfer of a queue. It doubles each time, because an attempt can pause publishers."""
+RETRY_AFTER_S = 60.0
+"""Delay before a failed leadership transfer of a queue is retried."""
+MAX_REFUSAL_DELAY_S = 86_400.0
+"""The delay doubles up to this value for a queue that does not become empty, because each attempt can pause it."""
 PREFERENCES_FORMAT = 17
 WINDOW_S, WINDOW_COUNT = 1.5, 4
 """The length of a traffic sample, and the number of consecutive samples that a preference needs."""
@@ -70,7 +73,8 @@ class Balancer:
         self._preferences: dict[int, tuple[list[int], float]] = {}
         """The preferred nodes of each recently busy queue, and the time at which they expire."""
         self._held_until: dict[int, float] = {}
-        self._retry_delays_s: dict[int, float] = {}
+        self._refusals: dict[int, tuple[float, float]] = {}
+        """The time of the last attempt and the delay after it, for each queue that did not become empty."""
         self._eligible: set[int] = set()
         self._is_following = False
         """True while the imbalance comes only from leaders that have followed their traffic."""
@@ -90,10 +94,20 @@ class Balancer:
     def plan(self, *, follows_traffic: bool = False) -> list[LeaderTransfer]:
         """Return the transfers that would balance the leaders, except those that recently failed."""
         preferences = {group: nodes for group, (nodes, _) in self._preferences.items()}
-        held = self._held_until if follows_traffic else preferences
+        held, excluded = set(preferences), set(self._retry_at)
+        if follows_traffic:
+            refused = self._find_refused()
+            held, excluded = (
+                {*self._held_until, *refused},
+                excluded.union(refused if self._is_following else ()),
+            )
         return plan_placement(
-            self._leaders(), self._replicas(), self.eligible_nodes, preferences, self._retry_at, held
+            self._leaders(), self._replicas(), self.eligible_nodes, preferences, excluded, held
         )
+
+    def _find_refused(self) -> set[int]:
+        now = self._scheduler.now()
+        return {group for group, (at, delay_s) in self._refusals.items() if now < at + delay_s}
 
     def hold(self, group: int) -> None:
         """Keep a queue's leader from following its traffic for ``HOLD_S``."""
@@ -133,7 +147,7 @@ class Balancer:
             group: item for group, item in self._preferences.items() if item[1] > now and group in by_group
         }
         self._held_until = {group: deadline for group, deadline in self._held_until.items() if deadline > now}
-        self._retry_delays_s = {group: s for group, s in self._retry_delays_s.items() if group in by_group}
+        self._refusals = {group: item for group, item in self._refusals.items() if group in by_group}
         self._retry_at = {group: deadline for group, deadline in self._retry_at.items() if deadline > now}
 
     def leaders(self) -> dict[int, int]:
@@ -192,7 +206,6 @@ class Balancer:
         if (eligible := self.eligible_nodes) != self._eligible:
             self._eligible, self._is_following = eligible, False
             self._held_until.clear()
-            self._retry_at.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
             self._expire(now)
@@ -208,20 +221,29 @@ class Balancer:
                 self._directory.node_name(node),
             )
         self._slow_nodes = slow
+        if not self.paused_reason:
+            await self._run_round()
+
+    async def _run_round(self) -> None:
+        eligible, refused = self.eligible_nodes, self._find_refused()
         versions = self._metadata.generation, self._queues.hello_count
-        inputs = versions, self.eligible_nodes, len(self._retry_at), len(self._held_until)
-        if self.paused_reason or inputs == self._balanced_at:
+        inputs = versions, eligible, refused, len(self._retry_at), len(self._held_until)
+        if inputs == self._balanced_at:
             return
-        if not (moves := self.plan(follows_traffic=True)):
+        moves = self.plan(follows_traffic=True)
+        following = [
+            move
+            for move in moves
+            if move.target in self._preferences.get(move.group, ([], 0))[0] and move.group not in refused
+        ]
+        if is_balanced(self._leaders(), eligible):
+            self._is_following = bool(following)
+        if not moves:
             self._balanced_at = inputs
-            self._is_following &= bool(self._retry_at)
             self._next_round_at += REPLAN_DELAY_PER_QUEUE_S * len(self._metadata.state.by_group)
             return
-        # Only a skewed cluster justifies redeliveries. Following the traffic and making up for it do not.
-        following = [move for move in moves if move.target in self._preferences.get(move.group, ([], 0))[0]]
+        # Only a skew that a fault has caused justifies redeliveries, and only of queues that do not become empty.
         if_empty = self._is_following or bool(following)
-        counts = self.leaders().values()
-        self._is_following |= bool(following) and max(counts) - min(counts) <= 1
         if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], if_empty=if_empty):
             _log.info(
                 "moved %d queue leaders to their publishers, or to rebalance the cluster", len(completed)
@@ -260,13 +282,13 @@ class Balancer:
             await self._calls.call_node(self._me, command)
         except ControlError as error:
             _log.info("could not transfer the leadership of queue %r: %s", info.name, error.text)
-            delay_s = (
-                self._retry_delays_s.get(move.group, MIN_RETRY_DELAY_S) if if_empty else MIN_RETRY_DELAY_S
-            )
-            self._retry_at[move.group] = self._scheduler.now() + delay_s
-            self._retry_delays_s[move.group] = min(2 * delay_s, MAX_RETRY_DELAY_S)
+            if if_empty:
+                _, delay_s = self._refusals.get(move.group, (0.0, RETRY_AFTER_S / 2))
+                self._refusals[move.group] = self._scheduler.now(), min(2 * delay_s, MAX_REFUSAL_DELAY_S)
+            else:
+                self._retry_at[move.group] = self._scheduler.now() + RETRY_AFTER_S
             return False
-        self._retry_delays_s.pop(move.group, None)
+        self._refusals.pop(move.group, None)
         if move.group in self._preferences:
             self.hold(move.group)
         return True
