@@ -181,6 +181,7 @@ async def changed_limit(pair: Pair) -> None:
 @scenario
 async def detached_former_primary(pair: Pair) -> None:
     """A former primary restarts without contact, and moves nothing. It is fenced although it was detached."""
+    pair.max_lag_s = None  # With a lag limit, it must refuse all clients. ``lag_limit`` checks that.
     await pair.follow()
     await pair.await_sync()
     former = pair.primary
