@@ -43,7 +43,7 @@ _PEER_OFFSET = 20_000
 IMPORTED_DEFINITIONS = "imported-definitions"
 """The file that records the last import of ``MQ_DEFINITIONS``."""
 FOUNDING_FORMAT_FILE = "founding-format"
-"""The file with the format in which the cluster was founded. A cluster that release 0.9 has founded has none."""
+"""The format in which a container has founded the cluster. Release 0.9 did not write this file."""
 _INHERITED_FILES = (Credential.CONSOLE_PASSWORD, IMPORTED_DEFINITIONS, FOUNDING_FORMAT_FILE)
 
 
@@ -412,7 +412,8 @@ class ClusterConfig:
     def create(self) -> None:
         """Generate the secret of a new cluster, and then write cluster.json."""
         _write_secret(self.secret_path)
-        write_atomically(self.folder / FOUNDING_FORMAT_FILE, b"%d\n" % self.format)
+        if env.MQ_CONTAINER:
+            write_atomically(self.folder / FOUNDING_FORMAT_FILE, b"%d\n" % self.format)
         self.save()
 
     def save(self) -> None:

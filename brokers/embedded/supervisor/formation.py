@@ -109,12 +109,12 @@ async def run_machine(layout: Layout, report: Callable[[str], None], serve: Serv
 
 def _review_remote_guest(home: Path) -> None:
     """Withdraw the image's default for ``guest`` if it does not apply to the cluster that was joined."""
-    if env.MQ_CONTAINER and "MQ_LOOPBACK_USERS" in os.environ:
+    if env.MQ_CONTAINER:
         current = dict(os.environ)
         rabbitmq_conf.undo(current)
         rabbitmq_conf.apply(home, current)
         if "MQ_LOOPBACK_USERS" not in current:
-            del os.environ["MQ_LOOPBACK_USERS"]
+            os.environ.pop("MQ_LOOPBACK_USERS", None)
 
 
 class _Machine:
