@@ -42,8 +42,8 @@ from brokers.text.translatable import gettext_noop, join_texts
 Level = Literal["blocker", "difference", "ok"]
 
 PLANNED_RATES_PER_S: Final = {
-    "compiled": {"30-queues": 1400, "window": 20_000, "64-kib": 1100},
-    "interpreted": {"30-queues": 980, "window": 17_000, "64-kib": 1100},
+    "compiled": {"30-queues": 580, "window": 11_000, "64-kib": 510},
+    "interpreted": {"30-queues": 290, "window": 11_000, "64-kib": 320},
 }
 """The "plan for" rates of docs/performance.md, by build and by the benchmark's name."""
 MIN_MESSAGE_LIMIT_BYTES: Final = 16 << 20
