@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict, deque
+from collections.abc import Collection
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -91,23 +92,15 @@ class Balancer:
             - self._slow_nodes
         )
 
-    def plan(self, *, follows_traffic: bool = False) -> list[LeaderTransfer]:
+    def plan(self) -> list[LeaderTransfer]:
         """Return the transfers that would balance the leaders, except those that recently failed."""
-        preferences = {group: nodes for group, (nodes, _) in self._preferences.items()}
-        held, excluded = set(preferences), set(self._retry_at)
-        if follows_traffic:
-            refused = self._find_refused()
-            held, excluded = (
-                {*self._held_until, *refused},
-                excluded.union(refused if self._is_following else ()),
-            )
-        return plan_placement(
-            self._leaders(), self._replicas(), self.eligible_nodes, preferences, excluded, held
-        )
+        return self._plan(self._leaders(), excluded=self._retry_at, held=self._preferences)
 
-    def _find_refused(self) -> set[int]:
-        now = self._scheduler.now()
-        return {group for group, (at, delay_s) in self._refusals.items() if now < at + delay_s}
+    def _plan(
+        self, leaders: dict[int, int], *, excluded: Collection[int], held: Collection[int]
+    ) -> list[LeaderTransfer]:
+        preferences = {group: nodes for group, (nodes, _) in self._preferences.items()}
+        return plan_placement(leaders, self._replicas(), self.eligible_nodes, preferences, excluded, held)
 
     def hold(self, group: int) -> None:
         """Keep a queue's leader from following its traffic for ``HOLD_S``."""
@@ -225,18 +218,20 @@ class Balancer:
             await self._run_round()
 
     async def _run_round(self) -> None:
-        eligible, refused = self.eligible_nodes, self._find_refused()
+        eligible, now = self.eligible_nodes, self._scheduler.now()
+        refused = {group for group, (at, delay_s) in self._refusals.items() if now < at + delay_s}
         versions = self._metadata.generation, self._queues.hello_count
         inputs = versions, eligible, refused, len(self._retry_at), len(self._held_until)
         if inputs == self._balanced_at:
             return
-        moves = self.plan(follows_traffic=True)
+        leaders, excluded = self._leaders(), {*self._retry_at, *(refused if self._is_following else ())}
+        moves = self._plan(leaders, excluded=excluded, held={*self._held_until, *refused})
         following = [
             move
             for move in moves
             if move.target in self._preferences.get(move.group, ([], 0))[0] and move.group not in refused
         ]
-        if is_balanced(self._leaders(), eligible):
+        if is_balanced(leaders, eligible):
             self._is_following = bool(following)
         if not moves:
             self._balanced_at = inputs
