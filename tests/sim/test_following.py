@@ -15,3 +15,7 @@ def test_leaders_follow_their_publishers_without_redeliveries_and_respect_a_manu
 
 def test_a_returned_node_regains_leaders_that_never_become_empty() -> None:
     run_module("tests.sim.system.following", "rebalance")
+
+
+def test_a_skew_without_a_fault_moves_no_queue_with_messages() -> None:
+    run_module("tests.sim.system.following", "skew")

@@ -180,6 +180,8 @@ class Node:
         try:
             self.broker.slice.run_deferred()
             started_at = time.monotonic()
+            if self.queues.has_held_deliveries:
+                self.queues.resume_deliveries()
             self.queues.flush_proxies()
             deadline = time.monotonic() + MAX_TURN_S
             self._process(deadline)

@@ -116,12 +116,33 @@ async def follow_publishers(world: World) -> None:
     assert all(task.cancel() for task in tasks)
 
 
+async def keep_backlogs_of_a_skewed_cluster(world: World) -> None:
+    """Check that a skew without a fault does not move queues with a backlog."""
+    from tests.sim.system.clients import Client
+
+    client = await Client.connect(world.config.node("node1").amqp)
+    for queue in BUSY_QUEUES:
+        await client.declare(queue, {"x-queue-leader-locator": "balanced"})
+        client.publish(queue, b"")
+    await asyncio.sleep(35)
+    for queue, leader in find_leaders(world).items():
+        if leader != "node1":
+            await world.call("transfer_leadership", {"vhost": "/", "name": queue, "target": "node1"})
+    await asyncio.sleep(5)
+    assert set(find_leaders(world).values()) == {"node1"}
+
+
 async def run(world: World, scenario: str) -> None:
     logging.getLogger("brokers").addHandler(world.errors)
     for name in world.names:
         world.start(name)
     await world.until(world.is_ready, "all nodes are ready")
-    await {"follow": follow_publishers, "rebalance": rebalance_refusing_queues}[scenario](world)
+    scenarios = {
+        "follow": follow_publishers,
+        "rebalance": rebalance_refusing_queues,
+        "skew": keep_backlogs_of_a_skewed_cluster,
+    }
+    await scenarios[scenario](world)
     assert not world.errors.messages, world.errors.messages
 
 

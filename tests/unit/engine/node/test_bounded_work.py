@@ -26,6 +26,7 @@ from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.queues import dead_letters, delays, manager
+from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node_process import Node
 from brokers.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -388,11 +389,14 @@ def test_large_deliveries_are_split_and_spread_over_iterations_in_order(
         )
         await until(lambda: broker.messages("q") == len(keys))
         client.socket.connection.protocol = "STOMP"
+        tick_work = broker.node.scheduler._tick_work
         monkeypatch.setattr(
             Consumer,
             "deliver",
             lambda self, batch: batches.append([int(item[2][-2:].lstrip(b"\1")) for item in batch]),
         )
+        # An overloaded node has few ticks, so the deliveries must not depend on them.
+        monkeypatch.setattr(broker.node.scheduler, "_tick_work", {Phase.LEASE: tick_work[Phase.LEASE]})
         await client.call(m.BasicConsume("q"))
         await until(lambda: sum(map(len, batches)) == len(keys))
         assert [number for batch in batches for number in batch] == list(range(12))

@@ -91,6 +91,16 @@ def test_queue_closed_as_empty_accepts_nothing_more(world: World) -> None:
     assert (joined, counted) == ([None], [(None, 0)])
 
 
+def test_closed_queue_does_not_accept_withheld_publishes(world: World) -> None:
+    publishes, publisher = leader(world).publishes, Publisher()
+    publishes.withheld = []
+    world.proxies[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"withheld")
+    world.settle()
+    leader(world).commands.close(Reason.DELETED)
+    publishes.release()
+    assert (publishes.uncommitted_count, publisher.confirmed_tags) == (0, [])
+
+
 def test_publish_counts_as_confirmed_when_queue_closes_without_loss(world: World) -> None:
     publisher = Publisher()
     world.proxies[1].publishes.add(publisher, 1, b"\0\1q", b"h", b"m")

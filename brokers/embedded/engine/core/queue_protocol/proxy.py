@@ -169,14 +169,17 @@ class QueueProxy:
             part, handler = _HANDLERS[type(message)]
             handler(part(self), node, message)
 
-    def resume_deliveries(self) -> None:
-        """Send the deliveries that were held back to their consumers, in order, as far as ``admit`` allows now."""
-        while self.held_messages and self.consumers.is_admitted(self.held_messages[0][1]):
+    def resume_deliveries(self) -> bool:
+        """Send the held-back deliveries to their consumers, in order. Return False if ``admit`` refuses one."""
+        while self.held_messages:
+            if not self.consumers.is_admitted(self.held_messages[0][1]):
+                return False
             node, message = self.held_messages.popleft()
             part, handler = _HANDLERS[type(message)]
             handler(part(self), node, message)
             if self._is_out_of_time():
                 break
+        return True
 
     def _follows_deliveries(self, message: m.Message) -> bool:
         if isinstance(message, m.QueryResponse):

@@ -190,6 +190,8 @@ class QueueCommands:
         """
         if not self.closed:
             self.closed = True
+            # Like later publishes, withheld ones stay unanswered until their proxies learn of the deletion.
+            self._publishes.withheld = None
             self._pending_close_reason = reason
 
     def take_close_entry(self) -> bytes | None:

@@ -77,8 +77,8 @@ class Balancer:
         self._refusals: dict[int, tuple[float, float]] = {}
         """The time of the last attempt and the delay after it, for each queue that did not become empty."""
         self._eligible: set[int] = set()
-        self._is_following = False
-        """True while the imbalance comes only from leaders that have followed their traffic."""
+        self._is_repairing = True
+        """True from the time at which a node leaves or returns until the leaders are balanced."""
         self._balanced_at: object = None
         """The inputs of the latest plan, if it was empty. A plan costs time for each queue."""
 
@@ -197,7 +197,7 @@ class Balancer:
         now = self._scheduler.now()
         live = self._directory.live_nodes()
         if (eligible := self.eligible_nodes) != self._eligible:
-            self._eligible, self._is_following = eligible, False
+            self._eligible, self._is_repairing = eligible, True
             self._held_until.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
@@ -224,21 +224,23 @@ class Balancer:
         inputs = versions, eligible, refused, len(self._retry_at), len(self._held_until)
         if inputs == self._balanced_at:
             return
-        leaders, excluded = self._leaders(), {*self._retry_at, *(refused if self._is_following else ())}
+        leaders = self._leaders()
+        if is_balanced(leaders, eligible):
+            self._is_repairing = False
+        excluded = {*self._retry_at, *(() if self._is_repairing else refused)}
         moves = self._plan(leaders, excluded=excluded, held={*self._held_until, *refused})
         following = [
             move
             for move in moves
             if move.target in self._preferences.get(move.group, ([], 0))[0] and move.group not in refused
         ]
-        if is_balanced(leaders, eligible):
-            self._is_following = bool(following)
         if not moves:
             self._balanced_at = inputs
+            self._is_repairing &= bool(self._retry_at)  # The replicas may not allow a balance.
             self._next_round_at += REPLAN_DELAY_PER_QUEUE_S * len(self._metadata.state.by_group)
             return
         # Only a skew that a fault has caused justifies redeliveries, and only of queues that do not become empty.
-        if_empty = self._is_following or bool(following)
+        if_empty = self._peers.format >= PREFERENCES_FORMAT and (bool(following) or not self._is_repairing)
         if completed := await self._execute((following or moves)[:MOVES_PER_ROUND], if_empty=if_empty):
             _log.info(
                 "moved %d queue leaders to their publishers, or to rebalance the cluster", len(completed)

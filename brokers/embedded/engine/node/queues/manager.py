@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 
 DELIVERY_SLICE_S: Final = 0.03
-"""Deliveries that arrive later in an event loop iteration wait for a tick."""
+"""Deliveries that arrive later in an event loop iteration wait for the next one."""
 GROWTH_CHECK_BYTES: Final = 1 << 20
 
 _LEADER_MESSAGES: Final = frozenset(QueueLeader.handlers)
@@ -176,6 +176,9 @@ class Queues:
         self._proxies_with_held_deliveries: WorkList[QueueProxy] = WorkList(
             monotonic, lambda proxy: self._vhost_of(proxy.group)
         )
+        self.has_held_deliveries = False
+        """True if that list has an item. Every turn reads this."""
+        self._proxies_awaiting_admission: list[QueueProxy] = []
         self._dirty_replicas: WorkList[QueueReplica] = WorkList(
             monotonic, lambda replica: self._vhost_of(replica.group)
         )
@@ -206,7 +209,7 @@ class Queues:
             self.stop_awaiting_unreachable_nodes,
             self.release_acks,
             self.fire_timers,
-            self.resume_deliveries,
+            self.retry_admission,
         )
 
     def leader_of(self, group: int) -> int:
@@ -289,16 +292,29 @@ class Queues:
         return now >= self._delivery_deadline
 
     def resume_deliveries(self) -> None:
-        """Retry the deliveries that were held back for a permission check or for lack of time.
+        """Send the deliveries that were held back. Call it in a turn if ``has_held_deliveries``.
 
-        Called on every tick.
+        They have their own slice, because publishes would otherwise outrun them on an overloaded node.
         """
+        waiting = self._proxies_with_held_deliveries
         self.restart_delivery_slice()
-        for proxy in self._proxies_with_held_deliveries.take():
-            with QueueFaultGuard(proxy.group, self._on_proxy_fault):
-                proxy.resume_deliveries()
-            if proxy.held_messages:
-                self._proxies_with_held_deliveries.items.append(proxy)
+        while waiting:
+            for proxy in waiting.take():
+                is_admitted = False
+                with QueueFaultGuard(proxy.group, self._on_proxy_fault):
+                    is_admitted = proxy.resume_deliveries()
+                if proxy.held_messages:
+                    (waiting.items if is_admitted else self._proxies_awaiting_admission).append(proxy)
+            if self._is_delivery_time_over():
+                break
+        self.has_held_deliveries = bool(waiting)
+
+    def retry_admission(self) -> None:
+        """Let the next turn retry the deliveries that wait for a permission check. Called on every tick."""
+        if self._proxies_awaiting_admission:
+            self._proxies_with_held_deliveries.items.extend(self._proxies_awaiting_admission)
+            self._proxies_awaiting_admission.clear()
+            self.has_held_deliveries = True
 
     def release_acks(self) -> None:
         """Send the acks that the proxies have delayed. Called on every tick."""
@@ -387,6 +403,8 @@ class Queues:
                 report_queue_fault(group, error, self._on_proxy_fault)
             if proxy.held_messages and not was_holding:
                 self._proxies_with_held_deliveries.items.append(proxy)
+                self.has_held_deliveries = True
+                self._wake()
         elif isinstance(message, m.Hello):
             self.send(node, m.Resuming(group, message.number))
             self.send(node, m.Resumed(group, message.term))
@@ -806,8 +824,9 @@ class Queues:
                 self.schedule_flush(proxy)
 
     def has_work(self) -> bool:
-        """Return whether ``turn`` or ``flush_proxies`` has something to do."""
-        return bool(self._inbox or self._dirty_replicas or self._dirty_proxies or self._is_loopback_busy)
+        """Return whether ``turn``, ``flush_proxies`` or ``resume_deliveries`` has something to do."""
+        has_messages = self._inbox or self._is_loopback_busy or self.has_held_deliveries
+        return bool(has_messages or self._dirty_replicas or self._dirty_proxies)
 
     def dispatch_local(self) -> None:
         """Pass on the messages between this node's proxies and its own leaders, for one time slice."""
