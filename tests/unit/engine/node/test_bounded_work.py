@@ -794,3 +794,23 @@ def test_a_filtered_request_starts_measuring_the_other_connections(
 
     monkeypatch.setattr("brokers.embedded.engine.management.clients.MIN_SAMPLE_INTERVAL_S", 0.0)
     run(scenario)
+
+
+def test_leaders_confirm_their_leadership_a_few_at_a_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, queues, count = await broker.connect(), broker.node.queues, 40
+        await client.call(*(m.QueueDeclare(f"q{number}", durable=True) for number in range(count)))
+        await until(lambda: len(list(queues.local_leaders())) == count)
+        monkeypatch.setattr(broker.node.replication, "suspicion_count", lambda: 1000)
+        leaders = list(queues.local_leaders())
+        for replica, _ in leaders:
+            assert not queues.confirm_leadership(replica)
+        while queues.turn():
+            pass
+        assert (
+            sum(leader.has_uncommitted_changes for _, leader in leaders)
+            == manager.MAX_LEADERSHIP_CHECKS_PER_TICK
+        )
+        await until(lambda: all(leader.leadership.is_confirmed for _, leader in leaders))
+
+    run(scenario)

@@ -56,6 +56,8 @@ class LeadershipCheck:
         self.suspicion_count = 0
         self.is_requested = False
         """True while a delivery or a request waits for leadership to be confirmed."""
+        self.is_deferred = False
+        """True while the node allows no entry only for the confirmation. Other entries still confirm."""
         self._confirmed_count = 0
         """The highest ``MultiRaft.suspicion_count`` (events that may depose a leader) with confirmed leadership."""
         self._proposed = (0, 0)
@@ -73,7 +75,7 @@ class LeadershipCheck:
     @property
     def needs_entry(self) -> bool:
         """True if an entry of any kind must be proposed to confirm leadership."""
-        return self.is_requested and self._proposed[1] != self.suspicion_count
+        return self.is_requested and not self.is_deferred and self._proposed[1] != self.suspicion_count
 
     def proposed(self, index: int) -> None:
         if self._proposed[1] != self.suspicion_count:
