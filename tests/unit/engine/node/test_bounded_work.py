@@ -21,11 +21,12 @@ from brokers.embedded.engine.core.metadata.events import DefinitionsChanged
 from brokers.embedded.engine.core.metadata.policies import MAX_POLICY_STEPS
 from brokers.embedded.engine.core.metadata.topology import Binding, ResourceKind
 from brokers.embedded.engine.core.pacing import TimeSlice
+from brokers.embedded.engine.core.queue_protocol.leader import LeadershipCheck
 from brokers.embedded.engine.management import client_details
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
-from brokers.embedded.engine.node.queues import dead_letters, delays, manager
+from brokers.embedded.engine.node.queues import dead_letters, delays, leadership_checks, manager
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node_process import Node
 from brokers.patterns.regex import Regex
@@ -809,8 +810,24 @@ def test_leaders_confirm_their_leadership_a_few_at_a_time(run: Run, monkeypatch:
             pass
         assert (
             sum(leader.has_uncommitted_changes for _, leader in leaders)
-            == manager.MAX_LEADERSHIP_CHECKS_PER_TICK
+            == leadership_checks.MIN_CHECKS_PER_TICK
         )
         await until(lambda: all(leader.leadership.is_confirmed for _, leader in leaders))
 
     run(scenario)
+
+
+@pytest.mark.parametrize(("is_late", "confirmed_count"), [(False, 10_000), (True, 3232)])
+def test_leadership_checks_speed_up_only_while_heartbeats_are_punctual(
+    is_late: bool, confirmed_count: int
+) -> None:
+    checks = [LeadershipCheck() for _ in range(10_000)]
+    pacer = leadership_checks.LeadershipChecks(lambda group: pacer.admit(checks[group], group, "/"))
+    for group, check in enumerate(checks):
+        check.suspicion_count, check.is_requested = 1, True
+        pacer.admit(check, group, "/")
+    for tick in range(100):
+        pacer.tick(tick + 1 if is_late else 1)
+    assert [check.needs_entry for check in checks] == [
+        group < confirmed_count for group in range(len(checks))
+    ]

@@ -58,6 +58,8 @@ class LeadershipCheck:
         """True while a delivery or a request waits for leadership to be confirmed."""
         self.is_deferred = False
         """True while the node allows no entry only for the confirmation. Other entries still confirm."""
+        self.has_waited = False
+        """True from the end of a deferral until the entry is proposed, so that it is not deferred twice."""
         self._confirmed_count = 0
         """The highest ``MultiRaft.suspicion_count`` (events that may depose a leader) with confirmed leadership."""
         self._proposed = (0, 0)

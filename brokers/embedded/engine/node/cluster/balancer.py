@@ -203,6 +203,9 @@ class Balancer:
             self._next_sample_at = now + WINDOW_S
             self._expire(now)
             self._sample_traffic()
+            # Every node tracks this, because any of them can become the metadata leader.
+            if self._is_repairing and not self.paused_reason:
+                self._is_repairing = not is_balanced(self._leaders(), eligible)
         self._reachable_since = {node: self._reachable_since.get(node, now) for node in live}
         if now < self._next_round_at or not self._replication.multi.is_leader(METADATA_GROUP):
             return

@@ -27,7 +27,7 @@ from brokers.embedded.engine.core.memory import MemoryBudget
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.core.pacing import STEP_S, FairQueue, WorkList
+from brokers.embedded.engine.core.pacing import STEP_S, WorkList
 from brokers.embedded.engine.core.peer_stream import Loopback
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationRule
 from brokers.embedded.engine.core.queue.entries import EntryLost
@@ -36,7 +36,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.codec import decode, encode
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
-from brokers.embedded.engine.core.queue_protocol.leader import LeadershipCheck, QueueLeader
+from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishBacklog, VhostBacklog
 from brokers.embedded.engine.core.queue_protocol.recorder import encode_consumer_identity
@@ -44,6 +44,7 @@ from brokers.embedded.engine.core.raft.records import KIND_NOOP, Entry, Snapshot
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
 from brokers.embedded.engine.node.cluster.peers import DELIVERY, QUEUE
 from brokers.embedded.engine.node.queues.fences import Fences, QueueFaultGuard, report_queue_fault
+from brokers.embedded.engine.node.queues.leadership_checks import LeadershipChecks
 from brokers.embedded.engine.node.queues.record import PolicyNames, QueueRecord
 from brokers.embedded.engine.node.queues.replicas import (
     ENTRY_POOL_BYTES,
@@ -64,11 +65,6 @@ if TYPE_CHECKING:
 
 DELIVERY_SLICE_S: Final = 0.03
 """Deliveries that arrive later in an event loop iteration wait for the next one."""
-MAX_LEADERSHIP_CHECKS_PER_TICK: Final = 32
-"""The number of queues that may start to confirm their leadership in one tick (see ``LeadershipCheck``).
-
-Thousands of confirmations at once would delay the heartbeats, which invalidates all of them again.
-"""
 GROWTH_CHECK_BYTES: Final = 1 << 20
 
 _LEADER_MESSAGES: Final = frozenset(QueueLeader.handlers)
@@ -165,8 +161,7 @@ class Queues:
         """A heap of (due time in ``clock`` milliseconds, group)."""
         self._suspicion_count = 0
         """The value of ``MultiRaft.suspicion_count`` in this event loop iteration."""
-        self._check_allowance = MAX_LEADERSHIP_CHECKS_PER_TICK
-        self._deferred_checks: FairQueue[tuple[int, LeadershipCheck]] = FairQueue()
+        self._leadership_checks = LeadershipChecks(self.schedule_group)
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
         self._inbox: WorkList[tuple[int, m.Message]] = WorkList(
@@ -217,7 +212,7 @@ class Queues:
             self.release_acks,
             self.fire_timers,
             self.retry_admission,
-            self.resume_leadership_checks,
+            lambda: self._leadership_checks.tick(self._suspicion_count),
         )
 
     def leader_of(self, group: int) -> int:
@@ -585,21 +580,6 @@ class Queues:
         self.schedule_leader(replica)
         return False
 
-    def _admit_leadership_check(self, group: int, check: LeadershipCheck) -> None:
-        if self._check_allowance:
-            self._check_allowance -= 1
-        else:
-            check.is_deferred = True
-            self._deferred_checks.append((group, check), self._vhost_of(group))
-
-    def resume_leadership_checks(self) -> None:
-        """Let the next leaders propose the entries that confirm their leadership. Called on every tick."""
-        self._check_allowance = MAX_LEADERSHIP_CHECKS_PER_TICK
-        for _ in range(min(self._deferred_checks.count, self._check_allowance)):
-            group, check = self._deferred_checks.pop()
-            check.is_deferred = False
-            self.schedule_group(group)
-
     def can_route(self) -> bool:
         """Return whether this node may forward stored messages. Its bindings must be known to be current.
 
@@ -929,8 +909,8 @@ class Queues:
         needs_pump, replica.needs_pump = replica.needs_pump, False
         leader.leadership.suspicion_count = self._suspicion_count
         has_more = needs_pump and self._pump(replica, leader, now)
-        if leader.leadership.is_requested and leader.leadership.needs_entry:
-            self._admit_leadership_check(replica.group, leader.leadership)
+        if leader.leadership.is_requested and isinstance(replica, DurableReplica):
+            self._leadership_checks.admit(leader.leadership, replica.group, self._vhost_of(replica.group))
         for payload, answers in leader.take_proposals(now):
             index = replica.propose(payload)
             if index is None:
