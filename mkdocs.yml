@@ -48,7 +48,7 @@ nav:
       - install.md
       - containers.md
       - replace-rabbitmq.md
-      - rabbitmq-4.3.md
+      - comparison.md
   - How-to guides:
       - Messages:
           - queues.md
