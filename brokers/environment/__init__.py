@@ -452,7 +452,7 @@ class Telemetry(Section):
     MQ_METRICS_OBJECTS = Variable(integer(0, 1_000_000), 2000)
     """Max queues, connections and channels reported individually in `/metrics`"""
     MQ_TRACE_URL = Variable(_TRACE_URL, "")
-    """URL of a trace in your tracing UI. It [links messages to traces](frameworks.md#link-messages-to-traces)."""
+    """URL of a trace in your tracing UI. It [links messages to traces](history.md#link-messages-to-traces)."""
 
 
 class Environment(
