@@ -92,7 +92,6 @@ nav:
           - alerts.md
           - diagnosis.md
           - alert-catalog.md
-          - incident-reports.md
           - notifications.md
           - monitoring.md
           - runbooks.md
