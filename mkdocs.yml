@@ -71,7 +71,6 @@ nav:
           - machines.md
           - kubernetes.md
           - cluster-formation.md
-          - join-cluster.md
           - drills.md
           - rabbitmq.md
           - automation.md

@@ -88,7 +88,7 @@ class Broker(Section):
     MQ_JOIN_SECRET_FILE = Variable(PATH, "")
     """File with the [join secret](cluster-formation.md#protect-and-change-the-join-secret)"""
     MQ_ACCEPT_COOKIE = Variable(BOOLEAN, None, "yes, if the data was created with a cookie")
-    """Whether the [Erlang cookie](join-cluster.md#protect-the-cookie) opens a container to other machines"""
+    """Whether the [Erlang cookie](cluster-formation.md#protect-the-cookie) opens a container to other machines"""
     MQ_REJOIN_DELAY = Variable(integer(0, MAX_REJOIN_DELAY_S), 120, is_internal=True)
     """Seconds after its [removal](cluster-formation.md#remove-machines) until this machine may join again"""
     MQ_ZONE = Variable(_ZONE, None, keeps_empty=True)
