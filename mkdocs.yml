@@ -69,7 +69,6 @@ nav:
           - machines.md
           - kubernetes.md
           - cluster-formation.md
-          - join-cluster.md
           - drills.md
           - rabbitmq.md
           - automation.md
