@@ -25,6 +25,9 @@ TOP_LEVEL_PAGES: Final = {
 }
 """Files in the repository's root, and their names on the site."""
 MARKER: Final = re.compile(r"^<!-- generated: ([a-z-]+) -->$", re.MULTILINE)
+DECISION_STATUS: Final = re.compile(
+    r"^\*\*Status:\*\* accepted on (?P<date>[\d-]+)\.(?P<notes>.*)$", re.MULTILINE
+)
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -55,7 +58,9 @@ def on_page_markdown(markdown: str, page: Page, **kwargs: Any) -> str:
 def _generate(section: str, page: Page) -> Iterable[str]:
     from mqconsole.reference import SECTIONS  # It imports models, so Django must be set up first.
 
-    if section in ("decisions", "runbooks", "runbooks-zh-hans"):
+    if section == "decisions":
+        return _list_decisions()
+    if section in ("runbooks", "runbooks-zh-hans"):
         return _list_pages(DOCS_DIR / section.replace("-", "/", 1))
     if section == "alert-catalog":
         from tests.console.alerts.catalog.table import generate_tables
@@ -68,5 +73,21 @@ def _generate(section: str, page: Page) -> Iterable[str]:
 
 def _list_pages(directory: Path) -> Iterable[str]:
     for path in sorted(directory.glob("*.md")):
-        title = path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-        yield f"- [{title}]({path.relative_to(DOCS_DIR).as_posix()})"
+        yield f"- {_link_to(path)}"
+
+
+def _list_decisions() -> Iterable[str]:
+    yield "| Decision | Date | Status |"
+    yield "| --- | --- | --- |"
+    for path in sorted((DOCS_DIR / "decisions").glob("*.md")):
+        status = DECISION_STATUS.search(path.read_text(encoding="utf-8"))
+        if status is None:
+            raise PluginError(f"{path.name} has no valid status line. See docs/decisions.md for its form.")
+        notes = status["notes"].replace("](", "](decisions/").strip()
+        state = notes if "Superseded by" in notes else f"Accepted. {notes}"
+        yield f"| {_link_to(path)} | {status['date']} | {state} |"
+
+
+def _link_to(page: Path) -> str:
+    title = page.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+    return f"[{title}]({page.relative_to(DOCS_DIR).as_posix()})"
