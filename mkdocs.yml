@@ -77,7 +77,6 @@ nav:
           - automation.md
       - Backups and recovery:
           - disaster-recovery.md
-          - recovery-readiness.md
           - backups.md
           - point-in-time-restore.md
           - standby.md

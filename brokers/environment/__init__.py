@@ -414,7 +414,7 @@ class Backups(Section):
     MQ_BACKUP_S3_PATH_STYLE = Variable(BOOLEAN, False)
     """Uses path-style bucket URLs"""
     MQ_BACKUPS_LOCATION = Variable(_LOCATION, "", "unknown")
-    """Location of a remote `MQ_BACKUPS`, for [recovery readiness](recovery-readiness.md)"""
+    """Location of a remote `MQ_BACKUPS`, for [recovery readiness](disaster-recovery.md#check-recovery-readiness)"""
     MQ_BACKUP_KEY_LOCATION = Variable(_LOCATION, "", "unknown")
     """Location of your copy of the backup key"""
     MQ_STANDBY_LOCATION = Variable(_LOCATION, "", "unknown")
