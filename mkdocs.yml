@@ -50,6 +50,7 @@ nav:
       - replace-rabbitmq.md
       - rabbitmq-4.3.md
   - How-to guides:
+      - troubleshooting.md
       - Messages:
           - queues.md
           - traffic-control.md
@@ -87,6 +88,7 @@ nav:
           - tls.md
           - oauth2.md
           - http-authentication.md
+          - console-users.md
           - sign-in.md
           - rotation.md
       - Monitoring:

@@ -133,7 +133,9 @@ def main(argv: list[str] | None = None) -> None:
         print(f"{PROGRAM} {__version__} ({BUILD})")
     elif name in RABBITMQ_TOOLS:
         from brokers.embedded.ctl.main import run
+        from mqconsole import report_command
 
+        report_command.register()
         raise SystemExit(run(RABBITMQ_TOOLS[name], arguments, paths.data_dir(), f"{PROGRAM} {name}"))
     elif name not in SUBCOMMANDS:
         suggestions = difflib.get_close_matches(name, [*SUBCOMMANDS, *RABBITMQ_TOOLS], n=1)

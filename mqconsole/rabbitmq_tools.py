@@ -10,7 +10,7 @@ from pathlib import Path
 
 from brokers.embedded.ctl.main import run
 from brokers.environment import env
-from mqconsole import paths
+from mqconsole import paths, report_command
 from mqconsole.container import stop
 from mqconsole.container.process import adapt_to_container
 
@@ -18,6 +18,7 @@ from mqconsole.container.process import adapt_to_container
 def main() -> int:
     """Run the tool under whose name this process was started, and return its exit code."""
     adapt_to_container()
+    report_command.register()
     if env.MQ_CONTAINER:
         stop.register_commands()
     return run(Path(sys.argv[0]).name, sys.argv[1:], paths.data_dir())

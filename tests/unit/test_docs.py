@@ -67,3 +67,16 @@ def test_every_queue_argument_is_documented() -> None:
     names = ("queue-arguments.md", "compatibility.md")
     page = "".join((ROOT / "docs" / name).read_text(encoding="utf-8") for name in names)
     assert [name for name in QUEUE_ARGUMENTS if f"`{name}`" not in page] == []
+
+
+def test_troubleshooting_quotes_real_messages() -> None:
+    page = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    first_cells = " ".join(re.findall(r"^\| (.+?) \|", page, re.MULTILINE))
+    messages = re.findall(r"`(?:\d{3} [A-Z_]+ - )?(.+?)`", first_cells)
+    files = (ROOT / "mqconsole" / "cli.py", *(ROOT / "brokers" / "embedded").rglob("*.py"))
+    files += (ROOT / "brokers" / "environment" / "variable.py",)
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
+    source = re.sub(r'"\n +f?"', "", source)  # Join the parts of long strings.
+    source = re.sub(r"\{[^{}\n]+\}|%(\(\w+\))?[.\d]*[dsr]", "<>", source)
+    assert messages
+    assert [message for message in messages if re.sub(r"<\w+>", "<>", message) not in source] == []

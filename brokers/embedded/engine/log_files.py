@@ -31,7 +31,10 @@ MAX_RESULT_CHARS: Final = 256_000
 MAX_ENTRY_CHARS: Final = 16_000
 
 _SUPERVISOR_STAMP: Final = re.compile(r"(\d{4}-\d\d-\d\dT[\d:.]{12}Z) \S+ \| ")
-_RECORD: Final = re.compile(r"(\d{4}-\d\d-\d\d [\d:,]{12}) \S+ (DEBUG|INFO|WARNING|ERROR|CRITICAL) (\S+): ")
+# The console's processes do not write their name before the level.
+_RECORD: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d [\d:,]{12}) (?:\S+ )?(DEBUG|INFO|WARNING|ERROR|CRITICAL) (\S+): "
+)
 _ROUTINE_EVENTS: Final = ("started as pid", "exited with 0")
 
 _log = logging.getLogger(__name__)
