@@ -137,7 +137,7 @@ def _find_secrets(home: Path, add: Write) -> None:
         if (url := _URL_PASSWORD.search(value)) and url[1] != "guest":
             add(url[1])
             add(unquote(url[1]))
-    files = [home / "admin-password", home / "secret-key", env.MQ_JOIN_SECRET_FILE]
+    files = [str(home / "admin-password"), str(home / "secret-key"), env.MQ_JOIN_SECRET_FILE]
     files += [os.environ.get(f"{name}_FILE", "") for name in secret_files.SECRET_VARIABLES]
     errors = []
     for path in filter(os.path.isfile, files):
