@@ -50,6 +50,7 @@ nav:
       - replace-rabbitmq.md
       - comparison.md
   - How-to guides:
+      - troubleshooting.md
       - Messages:
           - queues.md
           - traffic-control.md
@@ -83,6 +84,7 @@ nav:
           - tls.md
           - oauth2.md
           - http-authentication.md
+          - console-users.md
           - sign-in.md
           - rotation.md
       - Monitoring:
