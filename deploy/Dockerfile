@@ -119,7 +119,7 @@ ENV RABBITMQ_HOME=/opt/rabbitmq
 # HOME is on the volume. Python would run code from there, also when the container starts as root.
 ENV PYTHONNOUSERSITE=1
 LABEL org.opencontainers.image.title="mqconsole" \
-    org.opencontainers.image.description="A replicated AMQP 0-9-1 broker with an operations console" \
+    org.opencontainers.image.description="A replicated AMQP 0-9-1 broker with an operations console. Compatible with RabbitMQ, but not RabbitMQ." \
     org.opencontainers.image.licenses="Apache-2.0" \
     org.opencontainers.image.version="${VERSION}" \
     org.opencontainers.image.revision="${REVISION}"

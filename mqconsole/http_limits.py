@@ -27,6 +27,7 @@ from django.http.request import HttpHeaders
 from twisted.internet.threads import deferToThread
 from twisted.protocols.policies import ProtocolWrapper
 
+from brokers.adapters import VERSION
 from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER, is_signed
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
 from brokers.network.fair_budget import BudgetExceeded
@@ -376,6 +377,7 @@ class LimitedFactory(HTTPFactory):
         self._open: Counter[str] = Counter()
         self._next_warning: dict[str, float] = {}
         # Daphne reads these after it has created this factory.
+        server.server_name = f"mqconsole/{VERSION}"
         server.websocket_max_message_size = server.websocket_max_frame_size = MAX_WEBSOCKET_MESSAGE_BYTES
         server.handle_reply = partial(_send_with_back_pressure, server.handle_reply)
         if server.action_logger is not None:

@@ -106,7 +106,10 @@ class ClusterExporter(Exporter):
             self._exposition.add(CONSOLE_PREFIX, REPLICA_LAG_METRICS, followers)
 
     def _version_labels(self, node: Node) -> Labels:
-        return {"rabbitmq_version": node.version or ""}
+        if self._cluster.kind == Cluster.Kind.EMBEDDED:
+            return super()._version_labels(node)
+        version = node.version or ""
+        return {"rabbitmq_version": version, "product_name": "RabbitMQ", "product_version": version}
 
     def _nodes(self) -> Labeled[Node]:
         return [(node, self._labels(node=name)) for name, node in self._all_nodes.items() if node.running]

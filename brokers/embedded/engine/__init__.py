@@ -41,3 +41,7 @@ RABBITMQ_VERSION = "4.2.5"
 
 __version__ = _version(Path(__file__).parents[3])
 """The release, plus the commit for a Git checkout, because operators may run unreleased code."""
+
+PRODUCT_NAME = "mqconsole"
+PRODUCT_FIELDS = {"product_name": PRODUCT_NAME, "product_version": __version__}
+"""The real product, under the names that RabbitMQ provides for it. It accompanies ``RABBITMQ_VERSION``."""

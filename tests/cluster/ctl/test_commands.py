@@ -16,7 +16,7 @@ import pika
 import pytest
 
 from brokers.embedded.ctl.commands import COMMANDS_BY_TOOL
-from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine import RABBITMQ_VERSION, __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.cluster.ctl.runner import FIRST_NODE, Ctl
 from tests.cluster.harness import Cluster, free_port
@@ -302,7 +302,9 @@ def test_installed_tools_run_without_django_and_replace_nothing(node: Cluster, t
 
     install = ("sh", SOURCE_ROOT / "deploy" / "install-rabbitmq-tools.sh", sys.executable, tmp_path)
     assert run(*install).returncode == 0
-    assert run(tmp_path / "rabbitmqctl", "version").stdout == f"{RABBITMQ_VERSION}\n"
+    version = run(tmp_path / "rabbitmqctl", "version")
+    assert version.stdout == f"{RABBITMQ_VERSION}\n"
+    assert f"mqconsole {__version__}" in version.stderr
     assert run(*install).returncode == 1
     assert "rabbitmq_management" in run(tmp_path / "rabbitmq-plugins", "list").stdout
     for tool in (

@@ -152,7 +152,8 @@ def test_aggregated_metrics_use_rabbitmq_names(busy_cluster: FakeCluster) -> Non
         "rabbitmq_endpoint": "aggregated",
     }
     assert page.value("rabbitmq_identity_info", **identity) == 1
-    assert page.value("rabbitmq_build_info", **labels, rabbitmq_version="0.1.0") == 1
+    product = {"product_name": "mqconsole", "product_version": "0.1.0"}
+    assert page.value("rabbitmq_build_info", **labels, **product, rabbitmq_version="4.2.5") == 1
 
 
 def test_alarms_lag_and_unhealthy_queues_are_reported(busy_cluster: FakeCluster) -> None:

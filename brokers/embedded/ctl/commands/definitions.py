@@ -9,7 +9,7 @@ from brokers.embedded.ctl.errors import ExitCode, failure, invalid_arguments
 from brokers.embedded.ctl.invocation import Invocation, parse_json_object
 from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
-from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import without_link_resources
 from brokers.embedded.engine.files import open_output
@@ -27,7 +27,7 @@ def export_definitions(cli: Invocation) -> Message | None:
     path = cli.arguments[0]
     if path != "-":
         cli.announce(f'Exporting definitions in JSON to a file at "{path}" ...')
-    versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION}
+    versions = {"rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION, **PRODUCT_FIELDS}
     document = versions | without_link_resources(cli.call(api.ExportDefinitions())["definitions"])
     if path == "-":
         return Message(to_json(document), document)

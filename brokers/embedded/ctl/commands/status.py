@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -17,12 +18,11 @@ from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.listeners import read_listeners
 from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
-from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine import PRODUCT_NAME, RABBITMQ_VERSION, __version__
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.http_api.rabbitmq_terms import MEMORY_CATEGORIES
 
-PRODUCT_NAME: Final = "mqconsole"
 _UNIT_BYTES: Final = {
     "bytes": 1,
     **dict.fromkeys(("kb", "kilobytes"), 10**3),
@@ -50,9 +50,20 @@ def _size_formatter(cli: Invocation) -> Callable[[int | None], str]:
     return size
 
 
+def _describe_product(product_version: str) -> str:
+    return f"{PRODUCT_NAME} {product_version}, compatible with RabbitMQ {RABBITMQ_VERSION}"
+
+
+def _name_product(cli: Invocation, product_version: str) -> None:
+    """Print the real product to standard error, because scripts parse standard output as RabbitMQ's version."""
+    if not cli.is_quiet:
+        print(f"This is {_describe_product(product_version)}.", file=sys.stderr)
+
+
 @commands.add("version")
 def version(cli: Invocation) -> Message:
     """Print the RabbitMQ version that these tools match."""
+    _name_product(cli, __version__)
     return Message(RABBITMQ_VERSION)
 
 
@@ -60,7 +71,7 @@ def version(cli: Invocation) -> Message:
 def server_version(cli: Invocation) -> Message:
     """Print the RabbitMQ version that the node announces."""
     cli.announce(f"Asking node {cli.node_name} for its RabbitMQ version...")
-    cli.call(api.Ping())
+    _name_product(cli, cli.call(api.Ping())["version"])
     return Message(RABBITMQ_VERSION, {"result": "ok", "value": RABBITMQ_VERSION})
 
 
@@ -170,10 +181,7 @@ def cluster_status(cli: Invocation) -> Message:
         "Basics": [f"Cluster name: {name}"],
         "Disk Nodes": members,
         "Running Nodes": list(running),
-        "Versions": [
-            f"{member}: RabbitMQ {RABBITMQ_VERSION} on {PRODUCT_NAME} {node['version']}"
-            for member, node in running.items()
-        ],
+        "Versions": [f"{member}: {_describe_product(node['version'])}" for member, node in running.items()],
         "Maintenance status": [f"Node: {member}, status: {state}" for member, state in maintenance.items()],
         "Alarms": alarm_lines(cli, running.values()),
         "Network Partitions": [

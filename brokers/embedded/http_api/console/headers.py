@@ -74,8 +74,8 @@ def request_headers(scope: Scope, signature: str) -> RawHeaders:
 
 
 def response_headers(headers: Iterable[tuple[bytes, bytes]]) -> RawHeaders:
-    """Return the console's response headers to forward to the client. uvicorn adds the date and the framing."""
-    return [item for item in _end_to_end(list(headers)) if item[0] != b"date"]
+    """Return the console's response headers to forward to the client. uvicorn adds the omitted ones."""
+    return [item for item in _end_to_end(list(headers)) if item[0] not in (b"date", b"server")]
 
 
 def _end_to_end(headers: RawHeaders) -> RawHeaders:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Set
 from typing import ClassVar, Final, TypeVar
 
+from brokers.embedded.engine import PRODUCT_NAME, RABBITMQ_VERSION
 from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.rows import Channel, Connection, Node, Queue
 from brokers.embedded.http_api.node_names import NodeNames
@@ -97,7 +98,7 @@ class Exporter(ABC):
             # RabbitMQ's Grafana dashboards join on these two metrics.
             name = self._names.public(node.name)
             identity = {**labels, **self._identity, "rabbitmq_node": name, "rabbitmq_endpoint": endpoint}
-            build = {**labels, **self._version_labels(node), "product_name": "mqconsole"}
+            build = {**labels, **self._version_labels(node)}
             add(f"{RABBITMQ_PREFIX}identity_info", "Node and cluster identity", 1, identity)
             add(f"{RABBITMQ_PREFIX}build_info", "Product and version of the node", 1, build)
             metrics = _select(NODE_FAMILIES, families)
@@ -138,8 +139,9 @@ class Exporter(ABC):
     def _add_status(self) -> None:
         """Add the metrics that belong to no family, and are therefore not part of ``/metrics/detailed``."""
 
-    @abstractmethod
-    def _version_labels(self, node: Node) -> Labels: ...
+    def _version_labels(self, node: Node) -> Labels:
+        product = {"product_name": PRODUCT_NAME, "product_version": node.version or ""}
+        return {"rabbitmq_version": RABBITMQ_VERSION, **product}
 
     @abstractmethod
     def _nodes(self) -> Labeled[Node]: ...

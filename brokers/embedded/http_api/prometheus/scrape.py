@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final, TypeVar
 
-from brokers.embedded.engine import RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import ExchangeRow
 from brokers.embedded.engine.control.link_rows import LinkRow
@@ -34,7 +33,6 @@ from brokers.embedded.http_api.prometheus.exposition import (
     ExportedMetric,
     Exposition,
     Labeled,
-    Labels,
     aggregate,
 )
 from brokers.embedded.http_api.prometheus.links import LINK_FAMILY, add_link_counts, add_link_details
@@ -159,9 +157,6 @@ class NodeExporter(Exporter):
             for link in self._gateway.call(api.ListLinks())
             if (link.node or first) == self._node.name and (not self._vhosts or link.vhost in self._vhosts)
         ]
-
-    def _version_labels(self, node: Node) -> Labels:
-        return {"rabbitmq_version": RABBITMQ_VERSION, "product_version": node.version or ""}
 
     def _nodes(self) -> Labeled[Node]:
         return [(self._node, {})]

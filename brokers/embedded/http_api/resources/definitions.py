@@ -8,7 +8,7 @@ from email import message_from_bytes, policy
 from typing import Any, Final
 from urllib.parse import quote
 
-from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import (
     EXPORT_FIELDS,
@@ -42,8 +42,7 @@ VHOST_SECTIONS: Final = ("policies", "exchanges", "queues", "bindings", "paramet
 _PRODUCT: Final = {
     "rabbit_version": RABBITMQ_VERSION,
     "rabbitmq_version": RABBITMQ_VERSION,
-    "product_name": "RabbitMQ",
-    "product_version": RABBITMQ_VERSION,
+    **PRODUCT_FIELDS,
 }
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final
 
-from brokers.embedded.engine import RABBITMQ_VERSION
+from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Traffic
 from brokers.embedded.http_api.client_documents import fetch_clients
@@ -22,8 +22,7 @@ _SAMPLE_RETENTION_S: Final = (MAX_SAMPLES - 1) * SAMPLE_INTERVAL_S
 _PROPERTIES: Final = {
     **VERSIONS,
     "management_version": RABBITMQ_VERSION,
-    "product_name": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md
-    "product_version": RABBITMQ_VERSION,
+    **PRODUCT_FIELDS,
     "rates_mode": "basic",
     "sample_retention_policies": {name: [_SAMPLE_RETENTION_S] for name in ("global", "basic", "detailed")},
     "exchange_types": EXCHANGE_TYPES,

@@ -14,6 +14,7 @@ from typing import Final
 import uvicorn
 from uvicorn.server import ServerState
 
+from brokers.embedded.engine import PRODUCT_NAME, __version__
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import overview_rows
 from brokers.embedded.engine.control.client import ControlClient, cached_client, describe_error
@@ -37,6 +38,7 @@ MAX_CONNECTIONS: Final = 2048
 TLS_HANDSHAKES_BYTES: Final = 128 << 20
 MAX_UNAUTHENTICATED: Final = 1024
 """Maximum number of connections that are idle or have not authenticated. One address may have half of them."""
+SERVER_HEADER: Final = (b"server", f"{PRODUCT_NAME}/{__version__}".encode())
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +73,7 @@ class HttpServer:
         try:
             await self._update_listeners(is_startup=True)
             while not stopping.is_set():
-                self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
+                self._state.default_headers = [(b"date", formatdate(usegmt=True).encode()), SERVER_HEADER]
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stopping.wait(), POLL_INTERVAL_S)
                 await self._poll()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any
 
+from brokers.embedded.engine import PRODUCT_FIELDS
 from brokers.embedded.engine.core.accounting import ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
@@ -93,7 +94,7 @@ class RecordingBroker:
         self.impersonators: set[str] = set()
 
     def server_properties(self) -> dict[str, object]:
-        return {"product": "mqconsole", "capabilities": {"basic.nack": True}}
+        return {"product": "mqconsole", **PRODUCT_FIELDS, "capabilities": {"basic.nack": True}}
 
     def queue(self, name: str) -> RecordingQueue:
         return self.queues.setdefault(name, RecordingQueue(name))

@@ -307,7 +307,9 @@ class StompFrontEnd:
             }
             if not settings.hides_server_info:
                 server = connection.broker.server_properties()
-                reply["server"] = f"{server.get('product')}/{server.get('version')}"
+                product = f"{server.get('product_name')}/{server.get('product_version')}"
+                # Clients such as stomp-php select their dialect by the word "RabbitMQ".
+                reply["server"] = f"{product} (compatible with RabbitMQ)"
             if not is_implicit:
                 connection.write(encode_frame("CONNECTED", reply))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from brokers.embedded.engine import RABBITMQ_VERSION, __version__
+from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION, __version__
 from brokers.embedded.engine.core.accounting import BEFORE_LOGIN
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.channel import Channel
@@ -161,6 +161,7 @@ class NodeBroker:
         self._properties: dict[str, object] = {
             "product": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md
             "version": RABBITMQ_VERSION,
+            **PRODUCT_FIELDS,
             "platform": f"mqconsole {__version__} (Python)",
             "copyright": "mqconsole contributors",
             "information": "Not RabbitMQ, but compatible. Licensed under the Apache License 2.0",
