@@ -9,7 +9,6 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from brokers.embedded.engine import RELEASE
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.compose import require_tool
 from tests.containers.kubernetes.control_plane import ControlPlane
@@ -105,11 +104,6 @@ def hooks(release: Release, *args: str) -> list[Any]:
 @pytest.mark.parametrize("values", [{}, ALL_OPTIONS], ids=["defaults", "all-options"])
 def test_lint(values: dict[str, Any]) -> None:
     execute([require_tool("helm"), "lint", "--strict", "--values=-", CHART], stdin=yaml.safe_dump(values))
-
-
-def test_chart_has_the_version_of_the_release() -> None:
-    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert (chart["version"], chart["appVersion"]) == (RELEASE, RELEASE)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.management_api import management_api
 from tests.release_check.revisions import list_changed_files, run_git
 from tests.upgrade import console
-from tests.upgrade.releases import ENVIRONMENT, Manifest, Release
+from tests.upgrade.releases import ENVIRONMENT, Manifest, Release, parse_version
 from tests.upgrade.workload import Workload
 
 PRIMARY_PORT, STANDBY_PORT, MQTT_PORT = 9300, 9310, 9320
@@ -163,12 +163,12 @@ def read_files(root: Path) -> dict[str, bytes]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade.create", description=__doc__)
-    parser.add_argument("version")
+    parser.add_argument("version", type=parse_version, help="such as 1.0.0 or 1.0.0rc1")
     parser.add_argument(
         "--replace", action="store_true", help="replace the data of a version that is not released"
     )
     options = parser.parse_args()
-    release = Release(options.version)
+    release = Release(str(options.version))
     if release.folder.exists() and not options.replace:
         raise SystemExit(f"{release.folder} exists. The data of a published release must never change.")
     if release.version != RELEASE or list_changed_files(PROJECT_ROOT, "HEAD"):

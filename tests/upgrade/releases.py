@@ -6,10 +6,13 @@ import hashlib
 import io
 import json
 import os
+import re
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+
+from packaging.version import Version
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 
@@ -78,14 +81,28 @@ class Release:
         return target
 
 
-def parse_version(version: str) -> tuple[int, ...]:
-    return tuple(map(int, version.split(".")))
+def parse_version(text: str) -> Version:
+    """Parse ``1.0.0`` or ``1.0.0rc1``. Reject other spellings, which the names of the packages would not retain."""
+    if not re.fullmatch(r"\d+\.\d+\.\d+((a|b|rc)\d+)?", text):
+        raise ValueError(f"invalid version {text!r}: use the form 1.0.0 or 1.0.0rc1")
+    return Version(text)
+
+
+def format_chart_version(text: str) -> str:
+    """Return a version in the form of Semantic Versioning, which Helm requires: ``1.0.0-rc.1`` for ``1.0.0rc1``."""
+    version = parse_version(text)
+    return version.base_version + ("-{}.{}".format(*version.pre) if version.pre else "")
 
 
 def list_releases() -> list[Release]:
     """Return the stored releases, oldest first."""
     versions = (path.name for path in RELEASES_DIR.iterdir() if path.is_dir())
     return [Release(version) for version in sorted(versions, key=parse_version)]
+
+
+def list_final_releases() -> list[Release]:
+    """Return the stored releases without the pre-releases, oldest first."""
+    return [release for release in list_releases() if not parse_version(release.version).is_prerelease]
 
 
 def describe_body(body: bytes) -> str:

@@ -12,7 +12,7 @@ from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.environment import VARIABLES
 from tests.upgrade.interfaces import list_public_names
-from tests.upgrade.releases import list_releases, parse_version
+from tests.upgrade.releases import list_final_releases, list_releases, parse_version
 
 DEPRECATED: Final[dict[str, str]] = {}
 """Lines of ``names.txt``, and the release whose changelog announced their removal."""
@@ -21,10 +21,10 @@ DEPRECATION_RELEASES: Final = 2
 
 
 def can_be_removed(name: str) -> bool:
-    features = {parse_version(release.version)[:2] for release in list_releases()}
+    features = {parse_version(release.version).release[:2] for release in list_final_releases()}
     return (
         name in DEPRECATED
-        and sum(v >= parse_version(DEPRECATED[name])[:2] for v in features) >= DEPRECATION_RELEASES
+        and sum(v >= parse_version(DEPRECATED[name]).release[:2] for v in features) >= DEPRECATION_RELEASES
     )
 
 
@@ -41,8 +41,11 @@ def test_no_published_name_is_removed() -> None:
 @pytest.mark.django_db
 def test_previous_release_can_use_the_migrated_tables() -> None:
     """Its processes still run during an upgrade. They select its columns, and insert rows without the new ones."""
+    releases = list_releases()
+    # Users may skip a pre-release, so it does not replace the final release before it.
+    previous = releases[releases.index(list_final_releases()[-1]) :]
     with connection.cursor() as cursor:
-        for table in list_releases()[-1].read_manifest()["tables"]:
+        for table in (table for release in previous for table in release.read_manifest()["tables"]):
             columns = connection.introspection.get_table_description(cursor, table["name"])
             removed = set(table["columns"]) - {column.name for column in columns}
             assert not removed, f"keep {removed} in {table['name']} until a release no longer uses them"
