@@ -2,6 +2,7 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
+AUDIT_VENV := build/audit
 ASSETS := assets/node_modules/.installed
 TRANSLATIONS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
@@ -30,6 +31,8 @@ help:
 	@echo "make docs   build the documentation site into site/"
 	@echo "make screenshots  replace the screenshots in docs/img with new ones of the demo"
 	@echo "make dist   build the sdist and the wheel into dist/; MQCONSOLE_BUILD=compiled builds a platform wheel"
+	@echo "make audit  look up the locked dependencies in the advisory databases of PyPI and npm"
+	@echo "make sbom   write a CycloneDX software bill of materials into dist/"
 	@echo "make image  build the container image $(IMAGE) with Docker or Podman"
 
 run: setup
@@ -56,6 +59,14 @@ compile: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 dist: $(VENV)/.dev-installed
 	rm -rf dist
 	$(BIN)/python -m build
+
+# With CI set, an audit that cannot reach its database fails instead of being skipped.
+.PHONY: audit sbom
+audit: $(VENV)/.test-installed $(AUDIT_VENV)/.installed
+	@export CI=1 && $(PYTEST) --tb=short -rP tests/packaging/test_audit.py
+
+sbom: $(AUDIT_VENV)/.installed
+	$(AUDIT_VENV)/bin/python -m tests.release_check.sbom dist/mqconsole-$(VERSION).cdx.json
 
 # Podman's default image format has no HEALTHCHECK, and its older releases do not find the ignore file.
 # Without buildx, Docker would fall back to its legacy builder, which cannot run the Dockerfile.
@@ -97,6 +108,10 @@ $(VENV)/.dev-installed: requirements/dev.lock requirements/setup.sh
 	@sh requirements/setup.sh $(VENV) requirements/dev.lock --no-compile
 	@touch $@ $(VENV)/.test-installed $(VENV)/.run-installed
 
+$(AUDIT_VENV)/.installed: requirements/audit.lock requirements/setup.sh
+	@sh requirements/setup.sh $(AUDIT_VENV) requirements/audit.lock --no-compile
+	@touch $@
+
 # Tests start hundreds of Python processes, so bytecode caching is enabled even if the environment disables it.
 PYTEST = home=$$(mktemp -d) && trap 'rm -rf "$$home"' EXIT \
 	&& PYTHONDONTWRITEBYTECODE= MQ_HOME="$$home" $(BIN)/python -m pytest
@@ -110,7 +125,7 @@ test: $(VENV)/.test-installed $(ASSETS) $(TRANSLATIONS)
 test-integration: test-programs
 	@$(PYTEST) --tier integration -n $$(($(WORKERS) * 3 / 2)) $(PARALLEL) --junitxml=reports/integration.xml $(PYTEST_ARGS)
 
-release-check: test-programs
+release-check: test-programs $(AUDIT_VENV)/.installed
 	@sh requirements/debian.sh extended
 	@exec $(BIN)/python -m tests.release_check $(ARGS)
 
@@ -170,3 +185,4 @@ lock: $(VENV)/.dev-installed
 	$(LOCK) --output-file requirements/build.lock --constraints requirements/dev.lock requirements/build.in
 	$(LOCK) --output-file requirements/compile.lock --constraints requirements/dev.lock requirements/compile.in
 	$(LOCK) --output-file requirements/client-suites.lock requirements/client-suites.in
+	$(LOCK) --output-file requirements/audit.lock requirements/audit.in

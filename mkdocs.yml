@@ -116,6 +116,7 @@ nav:
       - changelog.md
   - Concepts:
       - guarantees.md
+      - faults.md
       - isolation.md
       - architecture.md
       - partitions.md

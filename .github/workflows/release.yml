@@ -59,6 +59,8 @@ jobs:
           pattern: wheels-*
           merge-multiple: true
           path: dist
+      - name: Write the SBOM
+        run: make sbom
       - name: Package the chart
         run: helm package deploy/helm/mqconsole --destination dist
       - name: Build the image
@@ -87,7 +89,20 @@ jobs:
         with:
           name: dist
           path: dist
-      - env:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release-check
+          path: release-check
+      - name: Attach the report
+        run: |
+          report="mqconsole-${GITHUB_REF_NAME#v}-release-check.md"
+          cp release-check/report.md "dist/$report"
+          cd dist && sha256sum "$report" >>SHA256SUMS
+      - name: Create the draft
+        env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-        run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes "See CHANGELOG.md."
+        run: |
+          case "${GITHUB_REF_NAME#v}" in *[a-z]*) prerelease=true ;; *) prerelease=false ;; esac
+          gh release create "$GITHUB_REF_NAME" dist/* --draft --prerelease="$prerelease" --verify-tag \
+            --notes "See CHANGELOG.md."

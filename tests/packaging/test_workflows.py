@@ -7,6 +7,7 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 import yaml
 
 from brokers.embedded.engine import RELEASE
@@ -16,12 +17,14 @@ from tests.containers.podman import execute
 from tests.release_check.__main__ import parse_arguments, select_parts
 from tests.release_check.parts import list_parts
 from tests.timeouts import WAIT_TIMEOUT_S
+from tests.upgrade.releases import format_chart_version
 
 WORKFLOWS = SOURCE_ROOT / ".github" / "workflows"
 
 
 def run_release_step(name: str, directory: Path, **variables: str) -> int:
-    steps = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]["build"]["steps"]
+    jobs = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
+    steps = [step for job in jobs.values() for step in job.get("steps", ())]
     [script] = [step["run"] for step in steps if step.get("name") == name]
     environment = {"PATH": f"{Path(require_tool('helm')).parent}:{os.environ['PATH']}", **variables}
     return subprocess.call(["bash", "-ec", script], cwd=directory, env=environment, timeout=WAIT_TIMEOUT_S)
@@ -50,4 +53,21 @@ def test_chart_is_packaged_with_its_checksum(tmp_path: Path) -> None:
     (tmp_path / "deploy").symlink_to(SOURCE_ROOT / "deploy")
     assert run_release_step("Package the chart", tmp_path) == 0
     assert run_release_step("Write the checksums", tmp_path) == 0
-    assert f"mqconsole-{RELEASE}.tgz" in (tmp_path / "dist" / "SHA256SUMS").read_text()
+    assert f"mqconsole-{format_chart_version(RELEASE)}.tgz" in (tmp_path / "dist" / "SHA256SUMS").read_text()
+
+
+def test_report_is_attached_with_its_checksum(tmp_path: Path) -> None:
+    for folder in "dist", "release-check":
+        (tmp_path / folder).mkdir()
+    (tmp_path / "release-check" / "report.md").write_text("# Release check")
+    assert run_release_step("Attach the report", tmp_path, GITHUB_REF_NAME="v1.0.0rc1") == 0
+    assert "mqconsole-1.0.0rc1-release-check.md" in (tmp_path / "dist" / "SHA256SUMS").read_text()
+
+
+@pytest.mark.parametrize(("tag", "is_prerelease"), [("v1.0.0", "false"), ("v1.0.0rc1", "true")])
+def test_draft_is_marked_as_a_pre_release(tmp_path: Path, tag: str, is_prerelease: str) -> None:
+    (tmp_path / "gh").write_text('#!/bin/sh\necho "$@" >arguments\n')
+    (tmp_path / "gh").chmod(0o700)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    assert run_release_step("Create the draft", tmp_path, GITHUB_REF_NAME=tag, PATH=path) == 0
+    assert f"--prerelease={is_prerelease}" in (tmp_path / "arguments").read_text().split()

@@ -30,6 +30,8 @@ UNAVAILABLE_CHECKS: Final = {
     "the current Java client's tests": "Debian has only those of release 5.0.0, which run instead",
     "Paho's MQTT and RabbitMQ's STOMP suites": "they need a checkout of their repositories",
     "some tests of aio-pika and the Java client": "tests/client_suites/ gives the reason for each",
+    "an audit of the image's Debian packages and of the tests' npm packages": "the part `audit` omits them",
+    "arm64, and the build of the attached files": 'see "What is tested" in docs/releasing.md',
 }
 """The checks that no part runs, with the reason. Every report lists them."""
 
@@ -71,6 +73,7 @@ FOLDERS: Final = (
     Folder(
         "compiled-build", ("packaging/test_compiled_build.py",), (*SIMULATOR, *PRODUCT, "compile_engine.py")
     ),
+    Folder("audit", ("packaging/test_audit.py",), EVERYTHING),
     Folder("packaging", ("packaging/*",), (*DEPLOYMENT, *DOCUMENTATION, ".github/*")),
     Folder("rabbitmq-operations", ("peers/test_operations.py",), PRODUCT),
     Folder("rabbitmq-faults", ("peers/chaos.py",), PRODUCT),

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import platform
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
 import msgspec
 
+from brokers.embedded.engine import PRODUCT_NAME, RELEASE
 from tests.prerequisites import MISSING_PREREQUISITE
+from tests.release_check.descriptions import INTRODUCTION, describe_parts
 from tests.release_check.parts import UNAVAILABLE_CHECKS, Part
 
 PASSED: Final = "passed"
@@ -18,6 +22,8 @@ FAILED: Final = "failed"
 TIMED_OUT: Final = "timed out"
 INCOMPLETE: Final = "incomplete"
 """No test has failed, but a prerequisite was missing."""
+SKIPPED: Final = "skipped"
+XFAILED: Final = "xfailed"
 MAX_REASON_LENGTH: Final = 200
 
 
@@ -36,6 +42,8 @@ class Result(msgspec.Struct):
     """The number of skipped tests and expected failures by reason."""
     summaries: list[str] = []
     """The ``summary`` properties that tests have recorded."""
+    date: str = ""
+    machine: str = ""
 
     def fail(self, description: str, outcome: str = FAILED) -> None:
         self.outcome = outcome
@@ -59,7 +67,7 @@ class Result(msgspec.Struct):
                 outcome = FAILED
                 self.fail(f"`{name}`")
             elif (skipped := case.find("skipped")) is not None:
-                outcome = "xfailed" if skipped.get("type") == "pytest.xfail" else "skipped"
+                outcome = XFAILED if skipped.get("type") == "pytest.xfail" else SKIPPED
                 reason = " ".join(skipped.get("message", "").split())[:MAX_REASON_LENGTH]
                 self.skips = dict(Counter(self.skips) + Counter([f"{outcome}: {reason}"]))
                 if reason.startswith(MISSING_PREREQUISITE) and self.outcome == PASSED:
@@ -111,27 +119,79 @@ class ResultStore:
         passed_count = sum(self.has_passed(part, revision) for part in parts)
         verdict = f"{'Passed' if passed_count == len(parts) else 'Not passed'}: "
         verdict += f"{passed_count} of {len(parts)} parts have passed on commit {revision}."
-        rows = ["| Part | Commit | Seeds | Result | Tests | Minutes |", "| --- " * 6 + "|"]
-        failures, summaries = [], []
-        skips = [f"- {name}: {reason}" for name, reason in UNAVAILABLE_CHECKS.items()]
-        for part in parts:
-            if (result := self.load(part)) is None:
-                rows.append(f"| {part.name} | | | not run | | |")
-                continue
-            seeds = "{} to {}".format(*result.seeds) if result.seeds else ""
-            outcome = result.outcome + ("" if result.revision == revision else " (other commit)")
-            counts = ", ".join(f"{count} {name}" for name, count in sorted(result.counts.items()))
-            cells = part.name, result.revision, seeds, outcome, counts, f"{result.duration_s / 60:.1f}"
-            rows.append(f"| {' | '.join(cells)} |")
-            failures += [f"- {part.name}: {failure}" for failure in result.failures]
-            skips += [f"- {part.name}: {count} {reason}" for reason, count in result.skips.items()]
-            summaries += [f"- {part.name}: {summary}" for summary in result.summaries]
-        lines = ["# Release check", "", verdict, "", *rows]
-        for heading, items in ("Failures", failures), ("Skipped", skips), ("Client suites", summaries):
-            if items:
-                lines += ["", f"## {heading}", "", *items]
+        results = {part.name: self.load(part) for part in parts}
+        current = {name: result for name, result in results.items() if result and result.revision == revision}
+        sections = {
+            "Summary": _summarize(list(current.values())),
+            "Failures": [f"- {name}: {text}" for name, result in current.items() for text in result.failures],
+            "Not run": [
+                *(f"- {name}: no result on this commit" for name in results if name not in current),
+                *_list_skips(current, SKIPPED),
+                *(f"- {name}: {reason}" for name, reason in UNAVAILABLE_CHECKS.items()),
+            ],
+            "Expected failures": _list_skips(current, XFAILED),
+            "Client suites and audits": [
+                f"- {name}: {text}" for name, result in current.items() for text in result.summaries
+            ],
+            "Results by part": [
+                "| Part | Commit | Seeds | Result | Tests | Minutes |",
+                "| --- " * 6 + "|",
+                *(_format_row(name, result, revision) for name, result in results.items()),
+            ],
+            "What the parts check": describe_parts(parts),
+        }
+        lines = [f"# Release check of {PRODUCT_NAME} {RELEASE}", "", f"**{verdict}**", "", INTRODUCTION]
+        for heading, items in sections.items():
+            lines += ["", f"## {heading}", "", *(items or ["None."])]
         self.report_path.write_text("\n".join(lines) + "\n", encoding="utf-8")
         return verdict
+
+
+def describe_machine() -> str:
+    """Describe the hardware and the software. The report is published, so this omits the host's name."""
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    system = f"{platform.system()} {platform.release().partition('-')[0]} ({platform.machine()})"
+    return f"{os.cpu_count()} cores, {memory_gib:.0f} GiB, {system}, Python {platform.python_version()}"
+
+
+def _summarize(results: Sequence[Result]) -> list[str]:
+    if not results:
+        return []
+    counts = sum((Counter(result.counts) for result in results), Counter[str]())
+    seed_count = sum(result.seeds[1] - result.seeds[0] + 1 for result in results if result.seeds)
+    rows = {
+        "Dates (UTC)": ", ".join(sorted({result.date for result in results})),
+        "Machines": "; ".join(sorted({result.machine for result in results})),
+        "Parts": _format_counts(Counter(result.outcome for result in results)),
+        "Test runs": _format_counts(counts) or "0",
+        "Fresh seeds": f"{seed_count:,}",
+        "Minutes, summed over parts that run in parallel": f"{sum(r.duration_s for r in results) / 60:.0f}",
+    }
+    return ["| Subject | On this commit |", "| --- | --- |", *(f"| {k} | {v} |" for k, v in rows.items())]
+
+
+def _list_skips(results: Mapping[str, Result], outcome: str) -> list[str]:
+    return [
+        f"- {name}: {count} {reason}"
+        for name, result in results.items()
+        for reason, count in result.skips.items()
+        if reason.startswith(outcome)
+    ]
+
+
+def _format_row(name: str, result: Result | None, revision: str) -> str:
+    if result is None:
+        return f"| {name} | | | not run | | |"
+    seeds = "{} to {}".format(*result.seeds) if result.seeds else ""
+    outcome = result.outcome + ("" if result.revision == revision else " (other commit)")
+    minutes = f"{result.duration_s / 60:.1f}"
+    return (
+        f"| {' | '.join((name, result.revision, seeds, outcome, _format_counts(result.counts), minutes))} |"
+    )
+
+
+def _format_counts(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} {name}" for name, count in sorted(counts.items()))
 
 
 def _write_json(path: Path, value: object) -> None:

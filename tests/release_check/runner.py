@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.release_check.parts import Part
-from tests.release_check.results import FAILED, PASSED, TIMED_OUT, Result, ResultStore
+from tests.release_check.results import FAILED, PASSED, TIMED_OUT, Result, ResultStore, describe_machine
 from tests.release_check.revisions import list_regression_seeds, read_revision
 
 PART_TIMEOUT_S: Final = 20 * 60
@@ -48,6 +48,7 @@ class Runner:
         if self.stopping.is_set():
             raise Interrupted
         started, result = time.monotonic(), Result(read_revision(self.root))
+        result.date, result.machine = time.strftime("%Y-%m-%d", time.gmtime()), describe_machine()
         self.store.discard(part)
         if part.batch_size:
             self._run_seeded(part, result, started)

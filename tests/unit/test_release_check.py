@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from brokers.embedded.engine import RELEASE
 from mqconsole.paths import SOURCE_ROOT
 from tests.release_check import runner as runner_module
 from tests.release_check.__main__ import run_parts
+from tests.release_check.descriptions import DESCRIPTIONS, strip_shard
 from tests.release_check.parts import Part, list_parts, select_covering
-from tests.release_check.results import ResultStore
+from tests.release_check.results import Result, ResultStore, describe_machine
 from tests.release_check.revisions import list_changed_files, list_regression_seeds, read_revision, run_git
 from tests.release_check.runner import Runner
 from tests.timeouts import until
@@ -218,3 +220,27 @@ def test_known_fault(): assert False
     assert "| failed | 1 failed, 1 passed, 1 skipped, 1 xfailed |" in report
     for text in ("::test_fails`", "1 skipped: Podman is not installed", "1 xfailed: issue 57", "41 passed"):
         assert text in report
+    assert "xfailed: issue 57" in report.partition("## Expected failures")[2]
+    assert describe_machine() in report
+
+
+def test_every_part_is_described() -> None:
+    assert {strip_shard(part.name) for part in list_parts()} == DESCRIPTIONS.keys()
+
+
+def test_totals_count_only_the_results_of_the_commit(tmp_path: Path) -> None:
+    store = ResultStore(tmp_path)
+    parts = [Part(name, "true", ()) for name in ("cluster-1", "cluster-2", "outdated", "missing")]
+    for part, revision in zip(parts, ("new", "new", "old"), strict=False):
+        store.save(part, Result(revision, seeds=(10, 14), counts={"passed": 600}))
+    store.write_report(parts, "new")
+    report = store.report_path.read_text()
+    assert report.startswith(f"# Release check of mqconsole {RELEASE}\n")
+    for text in (
+        "| Test runs | 1,200 passed |",
+        "| Fresh seeds | 10 |",
+        "- outdated: no result",
+        "- missing: no",
+    ):
+        assert text in report
+    assert report.count(DESCRIPTIONS["cluster"]) == 1

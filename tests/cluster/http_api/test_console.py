@@ -18,7 +18,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from brokers.embedded.engine import machine_keys
+from brokers.embedded.engine import __version__, machine_keys
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor import http_api
@@ -148,6 +148,12 @@ def test_both_apis_and_the_probes_share_the_port(container: Container) -> None:
     assert browser.get("/api/whoami", auth=("guest", "guest")).json()["name"] == "guest"
     assert browser.get("/api/v1/clusters").headers["www-authenticate"].startswith("Bearer")
     assert browser.get("/healthz").text == "ok\n"
+    for path in "/api/whoami", "/healthz":
+        assert browser.get(path).headers.get_list("server") == [f"mqconsole/{__version__}"]
+    for path in "/api/overview", "/api/definitions":
+        document = browser.get(path, auth=("guest", "guest")).json()
+        versions = document["product_name"], document["product_version"], document["rabbitmq_version"]
+        assert versions == ("mqconsole", __version__, "4.2.5")
     assert browser.get("/metrics").status_code == 401
     assert browser.post("/login/", content=bytes(20 << 20)).status_code == 413
 

@@ -197,6 +197,12 @@ def test_slow_request_is_aborted(server: Server, start: bytes) -> None:
             drip(client)
 
 
+def test_server_header_names_the_product(server: Server) -> None:
+    with server.connect() as client:
+        client.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert b"\r\nserver: mqconsole/" in client.recv(4096).lower()
+
+
 def test_large_headers_are_rejected(server: Server) -> None:
     with server.connect() as client:
         client.sendall(b"GET / HTTP/1.1\r\n" + b"X-Large: %b\r\n" % (b"a" * 1000) * 20 + b"\r\n")

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from brokers.embedded.engine import __version__
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.errors import AuthorizationPending
@@ -32,6 +33,11 @@ def test_negotiation() -> None:
     (reply,) = client.exchange(frame("STOMP", accept_version="1.0,1.1,2.0", heart_beat="10,4000"))
     assert reply.headers == {"version": "1.1", "session": "session-token1", "heart-beat": "4000,1000"}
     assert client.connection.protocol == "STOMP 1.1"
+
+
+def test_server_header_names_the_real_product() -> None:
+    (reply,) = Client().exchange(frame("STOMP", accept_version="1.2"))
+    assert reply.headers["server"] == f"mqconsole/{__version__} (compatible with RabbitMQ)"
 
 
 @pytest.mark.parametrize(
