@@ -1,0 +1,22 @@
+"""A node announces RabbitMQ's version to clients, and its real product beside it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from brokers.embedded.engine import RABBITMQ_VERSION, __version__
+from tests.unit.engine.node.test_queue_rows import node_with_queues
+
+
+def test_both_products_are_announced(tmp_path: Path) -> None:
+    async def read_properties() -> dict[str, object]:
+        node = await node_with_queues(tmp_path, 0)
+        try:
+            return node.broker.server_properties()
+        finally:
+            await node.stop()
+
+    properties = asyncio.run(read_properties())
+    assert (properties["product"], properties["version"]) == ("RabbitMQ", RABBITMQ_VERSION)
+    assert (properties["product_name"], properties["product_version"]) == ("mqconsole", __version__)
