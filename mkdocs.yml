@@ -113,6 +113,7 @@ nav:
       - changelog.md
   - Concepts:
       - guarantees.md
+      - faults.md
       - isolation.md
       - architecture.md
       - partitions.md
