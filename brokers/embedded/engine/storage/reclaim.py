@@ -32,6 +32,8 @@ from brokers.embedded.engine.storage.writer import Writer, WriteRequest
 
 MAX_REWRITE_RATIO = 0.5
 """A segment is not worth deleting if more than this fraction of it would have to be rewritten."""
+MAX_GROUP_LOOKUPS = 64
+"""To find more groups than this in a segment's index, listing its groups is faster than a search for each."""
 
 
 class Reclaimer:
@@ -56,10 +58,16 @@ class Reclaimer:
             catalog.needs_reclaim = False
             candidates = self._find_candidates()
         to_delete: set[int] = set()
+        retained = _RetainedGroups(catalog, candidates, to_delete)
         for segment in candidates:
-            if self._are_markers_obsolete(segment, to_delete):
+            if not retained.precede(segment.number, segment.removed_groups | segment.repaired_groups):
                 to_delete.add(segment.number)
-        truncated_groups = self._find_truncated_groups(to_delete)
+        truncated_groups = {
+            group
+            for number in to_delete
+            for group in catalog.segments[number].truncated_groups
+            if group in catalog.groups and retained.precede(number, {group})
+        }
         with catalog.lock:
             snapshot_locations = [
                 (group, group.snapshot)
@@ -172,35 +180,49 @@ class Reclaimer:
             <= max(candidates[number].size * MAX_REWRITE_RATIO, self._min_rewrite_bytes)
         ]
 
-    # These methods iterate without the lock, because they may open thousands of indexes. That is safe because
-    # only this thread changes closed segments.
 
-    def _find_truncated_groups(self, to_delete: set[int]) -> set[int]:
-        """Return the groups whose truncation record would be deleted while an older segment still mentions them."""
-        return {
+class _RetainedGroups:
+    """Finds the retained segments that mention the groups of the ``candidates``' markers. It reads each index once.
+
+    It iterates without the lock, because it may open thousands of indexes. That is safe because only the writer
+    thread changes closed segments.
+    """
+
+    def __init__(self, catalog: Catalog, candidates: list[Segment], to_delete: set[int]) -> None:
+        self._catalog = catalog
+        self._to_delete = to_delete
+        self._unread_numbers = sorted(catalog.segments, reverse=True)
+        self._unseen_groups = {
             group
-            for number in to_delete
-            for group in self._catalog.segments[number].truncated_groups
-            if group in self._catalog.groups and self._is_in_earlier_segment(number, {group}, to_delete)
+            for segment in candidates
+            for group in segment.removed_groups | segment.repaired_groups | segment.truncated_groups
         }
+        self._first_mentions: dict[int, int] = {}
+        """The number of the oldest retained segment that mentions a group."""
 
-    def _are_markers_obsolete(self, segment: Segment, to_delete: set[int]) -> bool:
-        """Return whether the removal and repair markers in ``segment`` affect no older segment that is retained."""
-        return not self._is_in_earlier_segment(
-            segment.number, segment.removed_groups | segment.repaired_groups, to_delete
-        )
+    def precede(self, number: int, groups: set[int]) -> bool:
+        """Return whether a retained segment older than ``number`` mentions any of ``groups``.
 
-    def _is_in_earlier_segment(self, number: int, groups: set[int], to_delete: set[int]) -> bool:
-        """Return whether a retained segment older than ``number`` mentions any of ``groups``."""
-        if not groups:
-            return False
-        return any(
-            older.size and self._contains_any_group(older, groups)
-            for older_number, older in self._catalog.segments.items()
-            if older_number < number and older_number not in to_delete
-        )
+        ``to_delete`` must be final for the older segments.
+        """
+        if any(self._first_mentions.get(group, number) < number for group in groups):
+            return True
+        while groups and self._unread_numbers and self._unread_numbers[-1] < number:
+            if not groups.isdisjoint(self._read_next_index()):
+                return True
+        return False
 
-    def _contains_any_group(self, segment: Segment, groups: set[int]) -> bool:
+    def _read_next_index(self) -> set[int]:
+        """Read the index of the oldest unread segment, and return the groups that it is the first to mention."""
+        segment = self._catalog.segments[self._unread_numbers.pop()]
+        if not segment.size or segment.number in self._to_delete:
+            return set()
         with self._catalog.lock:
             index = self._catalog.open_segments.get(segment).index
-        return any(map(index.contains_group, groups))
+        if len(self._unseen_groups) <= MAX_GROUP_LOOKUPS:
+            groups = set(filter(index.contains_group, self._unseen_groups))
+        else:
+            groups = self._unseen_groups.intersection(index.groups())
+        self._unseen_groups -= groups
+        self._first_mentions.update(dict.fromkeys(groups, segment.number))
+        return groups

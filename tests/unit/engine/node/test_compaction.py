@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from pathlib import Path
 
 import pytest
@@ -45,9 +46,31 @@ def test_damaged_segment_is_skipped(tmp_path: Path, caplog: pytest.LogCaptureFix
     data[data.index(b"2/1/1:")] ^= 1  # corrupt a live entry
     path.write_bytes(data)
     with asyncio.Runner() as runner:
-        Compaction(log.log, runner.get_loop()).run()
+        Compaction(log.log, runner.get_loop()).run(0.0)
     assert [
         record.getMessage().split(":")[0] for record in caplog.records if record.levelname == "WARNING"
     ] == ["cannot compact log segment 1"]
     assert path.read_bytes() == bytes(data)
     assert log.log.compactor.find_sparse_segments(0.25) == []
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+def test_failed_compaction_backs_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    def compact_unless_first(*numbers: int) -> int:
+        if numbers[0] > 1:
+            return rewrite(*numbers)
+        failed_at.append(now)
+        raise OSError(code, "injected")
+
+    log = LogHarness(tmp_path / "log")
+    write_sparse_segments(log)
+    before, rewrite = log.log.stats().bytes, log.log.compactor.compact
+    failed_at: list[int] = []
+    monkeypatch.setattr(log.log.compactor, "compact", compact_unless_first)
+    with asyncio.Runner() as runner:
+        compaction = Compaction(log.log, runner.get_loop())
+        for now in range(0, 2000, 10):
+            compaction.run(now)
+    assert failed_at == [0, 20, 60, 140, 300, 620, 1220, 1820]
+    # Only a full disk delays the other segments.
+    assert (log.log.stats().bytes >= before) == (code == errno.ENOSPC)

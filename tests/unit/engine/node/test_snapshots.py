@@ -232,3 +232,21 @@ def test_late_reader_retains_the_entries_that_remain() -> None:
         queues.unsnapshotted[5] = 0.0
         snapshots.check(1000.0 + 35 * read_up_to)
         assert replication.snapshots[-1][1] == expected_keep_from
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_idle_queue_releases_history_when_it_expires(is_restarted: bool) -> None:
+    state = state_with_messages(5)
+    state.apply(6, entries.encode_settle(SettleOutcome.ACK, [(0, 5)]))
+    replication = FakeReplication()
+    replica, queues = host_replica(state, replication)
+    queues.current_settings = lambda group: QueueSettings(retention=3_600_000)
+    replica.snapshot_index, replica.clock = 0, lambda: 1000 * now
+    scheduler = Snapshots(cast(Replication, replication), cast(Queues, queues), Metadata())
+    for now in range(60, 7200, 60):
+        scheduler.check(now)
+        if is_restarted and now == 120:
+            replica.state = QueueState.load(replication.snapshots[0][0])
+        if now < 3600:
+            assert replica.state.kept == 0
+    assert [keep_from for _, keep_from in replication.snapshots] == [1, 7]

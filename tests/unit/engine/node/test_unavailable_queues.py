@@ -164,3 +164,15 @@ def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
         assert send.call_args.args[0].node["fenced"] == {}
 
     run(scenario)
+
+
+def test_a_restart_does_not_log_a_deletion_again(run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    async def delete(broker: Broker) -> None:
+        await (await fill(broker)).call(m.QueueDelete("q"))
+        await until(lambda: "q" not in broker.node.service.metadata.state.vhosts["/"].queues)
+
+    run(delete)
+    run(delete)
+    assert [message for message in caplog.messages if "was deleted with" in message] == 2 * [
+        "queue 'q' in vhost '/' was deleted with 3 messages (reason: deleted)"
+    ]

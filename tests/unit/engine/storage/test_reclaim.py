@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from brokers.embedded.engine.core.raft.records import Entry, HardState, Removed, Snapshot
-from brokers.embedded.engine.storage.segment import log_path
+from brokers.embedded.engine.storage.reclaim import MAX_GROUP_LOOKUPS, _RetainedGroups
+from brokers.embedded.engine.storage.segment import Segment, log_path
 from tests.unit.engine.storage.temporary_log import SMALL_SETTINGS, LogHarness, entry
 
 
@@ -166,3 +169,21 @@ def test_entries_after_a_gap_do_not_reappear(reopen):
     log.wait_until(lambda: len(_segment_numbers(log)) <= 2)
     log = reopen()
     assert (log.images[1].first, log.images[1].last) == (20, 19)
+
+
+@pytest.mark.parametrize("count", [3, 2 * MAX_GROUP_LOOKUPS])
+def test_search_for_removed_groups_reads_each_index_once(tmp_path, count):
+    """Segment n mentions group n, and segment count + n removes it. Only the first segment is to be deleted."""
+    segments = {number: Segment(number, tmp_path, 0, 1, None) for number in range(1, 2 * count + 1)}
+    candidates = list(segments.values())[count:]
+    for segment in candidates:
+        segment.removed_groups = {segment.number - count}
+    catalog = MagicMock(segments=segments)
+    catalog.open_segments.get.side_effect = lambda segment: SimpleNamespace(
+        index=SimpleNamespace(groups=lambda: [segment.number], contains_group=segment.number.__eq__)
+    )
+    retained = _RetainedGroups(catalog, candidates, {1})
+    answers = [retained.precede(segment.number, segment.removed_groups) for segment in candidates]
+    assert answers == [False] + [True] * (count - 1)
+    assert catalog.open_segments.get.call_count == count - 1
+    assert not retained.precede(2, {2})

@@ -51,6 +51,11 @@ class Applier:
         self._broker = messaging.broker
         self._event_handlers = messaging.event_handlers
         self._lifecycle = lifecycle
+        self._last_recovered_index = max(
+            (image.last for image in cluster.replication.images if image.group == METADATA_GROUP), default=0
+        )
+        self._is_replaying = False
+        """True while a metadata entry is applied that the node's previous process had already received."""
 
     def on_role(self, change: RoleChange) -> None:
         if change.group == METADATA_GROUP:
@@ -70,12 +75,14 @@ class Applier:
         for entry in entries:
             started_at = self._scheduler.slice.clock()
             self._lease.applying(entry.index)
+            self._is_replaying = entry.index <= self._last_recovered_index
             if entry.kind == KIND_DATA and (boot := self._service.apply(entry.payload)) is not None:
                 for node in self._metadata.state.nodes.values():
                     if node.boot == boot:
                         self._lease.record_submitter(node.id)
             self._snapshots.metadata_applied(entry.index)
             self._scheduler.slice.record(started_at, "a metadata command")
+        self._is_replaying = False
 
     def on_metadata_applied(self) -> None:
         self._peers.raise_format(self._metadata.state.format)  # An older cluster.json may have been restored.
@@ -113,7 +120,8 @@ class Applier:
                 self._broker.topology.close_owner(event.info)
             # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
             self._broker.slice.run(
-                partial(self._lifecycle.queue_deleted, event.info, event.reason), vhost=event.info.vhost
+                partial(self._lifecycle.queue_deleted, event.info, event.reason, self._is_replaying),
+                vhost=event.info.vhost,
             )
         elif isinstance(event, events.NodeChanged):
             self._machines.on_nodes_changed()

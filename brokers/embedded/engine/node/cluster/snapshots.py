@@ -8,6 +8,7 @@ snapshots thus pin at most two segments plus whatever is written during one roun
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import time
 from collections.abc import Iterator, Mapping
@@ -34,6 +35,8 @@ SNAPSHOT_DELAY_S = 30.0
 """Maximum time that entries wait for a snapshot if no new segment starts."""
 LOW_DISK_SNAPSHOT_DELAY_S = 1.0
 """The delay during a disk alarm. A snapshot frees the space of settled messages."""
+HISTORY_SWEEP_INTERVAL_S = 300.0
+"""The interval at which idle queues are checked for history that has passed its retention."""
 RETAIN_UNREAD_S = 600.0
 """Retention period of unread entries after the last call of the archiver or a standby."""
 MIN_FREE_FRACTION = 0.1
@@ -64,6 +67,8 @@ class Snapshots:
         self._index_runs = 0
         """The total length of the position indexes of all replicas."""
         self._count_runs_at = 0.0
+        self._next_sweep_at = 0.0
+        self._unswept_groups: list[int] = []
 
     def retain_unread(self, reader: str, read_indexes: Mapping[int, int], now: float) -> None:
         """Retain the entries after ``read_indexes`` (by group) that the archiver or a standby has yet to read.
@@ -88,6 +93,8 @@ class Snapshots:
         self._is_disk_low = is_disk_low
         self._replication.release()
         self._continue_metadata_snapshot()
+        if self._unswept_groups or now >= self._next_sweep_at:
+            self._sweep_idle_queues(now)
         segment = self._replication.log.synced[0]
         if segment != self._segment:
             # Otherwise the node has just started, and the segment is not actually new.
@@ -117,6 +124,31 @@ class Snapshots:
                     pending[group] = now
             if time.monotonic() >= deadline:
                 return
+
+    def _sweep_idle_queues(self, now: float) -> None:
+        """Schedule snapshots of the idle queues whose history has expired, for one time slice.
+
+        Only a snapshot releases history, and an idle queue has no other reason for one.
+        """
+        queues, deadline = self._queues, time.monotonic() + STEP_S
+        if not self._unswept_groups:
+            self._next_sweep_at, self._unswept_groups = now + HISTORY_SWEEP_INTERVAL_S, list(queues.replicas)
+        while self._unswept_groups:
+            group = self._unswept_groups.pop()
+            replica = queues.replicas.get(group)
+            is_idle = group not in queues.unsnapshotted and group not in queues.fences.local
+            if is_idle and isinstance(replica, DurableReplica):
+                with queues.fences.guard(group):
+                    if self._has_expired_history(replica):
+                        replica.has_expired_history, queues.unsnapshotted[group] = True, now
+            if time.monotonic() >= deadline:
+                return
+
+    def _has_expired_history(self, replica: DurableReplica) -> bool:
+        if replica.state.kept >= replica.state.first_uncompacted():
+            return False
+        retain_from = self._retain_from(replica)
+        return retain_from is None or retain_from > replica.state.kept
 
     def _continue_metadata_snapshot(self) -> None:
         """Serialize the metadata for one time slice, if a snapshot is due. Clients determine its size."""
@@ -167,7 +199,7 @@ class Snapshots:
             # A reader that is new or was away may be behind entries that were released long ago.
             keep_from = min(keep_from, max(self._replication.multi.status(replica.group).first, min(unread)))
         self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
-        replica.snapshot_index, replica.has_lower_retention = state.applied, False
+        replica.snapshot_index, replica.has_expired_history = state.applied, False
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):
             self._queues.schedule_leader(replica)
 
@@ -216,6 +248,9 @@ class Snapshots:
 
 
 COMPACTION_INTERVAL_S = 10.0
+MAX_COMPACTION_BACKOFF_S = 600.0
+ALL_SEGMENTS = 0
+"""Stands for the whole log where a segment number is expected. Segment numbers start at 1."""
 CACHE_EXPIRY_INTERVAL_S = 60.0
 MAX_LIVE_FRACTION = 0.25
 """A segment is rewritten when at most this fraction of it is still needed."""
@@ -237,6 +272,8 @@ class Compaction:
         self._next_run_at = loop.time() + COMPACTION_INTERVAL_S
         self._next_expiry_at = loop.time() + CACHE_EXPIRY_INTERVAL_S
         self._future: asyncio.Future[None] | None = None
+        self._backoffs: dict[int, tuple[float, float]] = {}
+        """The time of the next attempt and the last delay, by the number of the segment that failed."""
 
     def check(self, now: float) -> None:
         """Expire the log's cache, and start a compaction, if they are due."""
@@ -245,33 +282,56 @@ class Compaction:
             self._storage.expire_cache()
         if now >= self._next_run_at and (self._future is None or self._future.done()):
             self._next_run_at = now + COMPACTION_INTERVAL_S
-            self._future = self._loop.run_in_executor(None, self.run)
+            self._future = self._loop.run_in_executor(None, self.run, now)
 
-    def run(self) -> None:
+    def run(self, now: float) -> None:
         """Rewrite the mostly obsolete log segments and merge adjacent small ones.
 
         Rewriting a segment whose live records are repaired also removes all other damage from it.
         """
+        # A failure that did not recur is forgotten, also if its segment was deleted.
+        self._backoffs = {
+            number: backoff
+            for number, backoff in self._backoffs.items()
+            if now < backoff[0] + MAX_COMPACTION_BACKOFF_S
+        }
+        if self._is_backing_off(ALL_SEGMENTS, now):
+            return
         try:
             for segment in () if self._storage.fault_count else self._storage.segments(only_suspect=True):
-                self._compact(segment.number)
+                self._compact(now, segment.number)
             for number in self._storage.compactor.find_sparse_segments(MAX_LIVE_FRACTION):
-                self._compact(number)
+                self._compact(now, number)
             short = self._storage.compactor.find_small_segments(MERGE_SEGMENT_COUNT)
             if short:
-                self._compact(*short)
+                self._compact(now, *short)
         except (LogClosed, LogFailed):  # The node notices this on its next append.
             return
-        # An error such as a full disk affects all segments. The next run retries.
         except OSError as error:
-            _log.warning("log compaction failed: %s", error)
+            delay_s = self._back_off(ALL_SEGMENTS, now)
+            _log.warning("log compaction failed: %s; retrying in %d s", error, delay_s)
 
-    def _compact(self, *numbers: int) -> None:
+    def _compact(self, now: float, *numbers: int) -> None:
+        if self._is_backing_off(numbers[0], now):
+            return
         name = " to ".join(str(number) for number in sorted({numbers[0], numbers[-1]}))
         try:
             saved = self._storage.compactor.compact(*numbers)
-        except DamagedRecord as error:
-            _log.warning("cannot compact log segment %s: %s", name, error)
+        except (DamagedRecord, OSError) as error:
+            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise  # A full disk affects all segments.
+            delay_s = self._back_off(numbers[0], now)
+            _log.warning("cannot compact log segment %s: %s; retrying in %d s", name, error, delay_s)
             return
         if saved:
             _log.info("compacted log segment %s and freed %d KiB", name, saved >> 10)
+
+    def _is_backing_off(self, number: int, now: float) -> bool:
+        return number in self._backoffs and now < self._backoffs[number][0]
+
+    def _back_off(self, number: int, now: float) -> float:
+        """Double the delay before the next attempt on a segment, and return it in seconds."""
+        _, previous_s = self._backoffs.get(number, (now, COMPACTION_INTERVAL_S))
+        delay_s = min(2 * previous_s, MAX_COMPACTION_BACKOFF_S)
+        self._backoffs[number] = now + delay_s, delay_s
+        return delay_s

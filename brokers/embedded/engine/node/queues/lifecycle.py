@@ -72,8 +72,9 @@ class QueueLifecycle:
             if info.replicas[0] == self._local.me.id:
                 self._replication.multi.campaign(info.group, self._scheduler.now())
 
-    def queue_deleted(self, info: QueueInfo, reason: events.Reason) -> None:
-        self._report_discarded(info, reason)
+    def queue_deleted(self, info: QueueInfo, reason: events.Reason, is_replayed: bool) -> None:
+        if not is_replayed:  # The previous process has reported the deletion.
+            self._report_discarded(info, reason)
         self._delays.remove(info.group)
         self._dead_letters.forget(info.group)
         self._sockets.cancel_consumers(self._queues.remove(info, reason))

@@ -498,7 +498,7 @@ class Queues:
         )
         if retains_less and isinstance(replica, DurableReplica):
             # Only a snapshot releases history, and an idle queue has no other reason for one.
-            replica.has_lower_retention = True
+            replica.has_expired_history = True
             self.unsnapshotted.setdefault(group, self._scheduler.now())
         if replica is not None and replica.leader is not None:
             with self.fences.guard(group):

@@ -264,8 +264,8 @@ class DurableReplica(QueueReplica):
         self._consensus = consensus
         self.unjournaled = UnjournaledEvents()
         self.snapshot_index = state.applied
-        self.has_lower_retention = False
-        """True if the retention was lowered after the last snapshot."""
+        self.has_expired_history = False
+        """True if history has aged beyond the retention, or the retention was lowered, since the last snapshot."""
         self.has_unread_entries = False
         """True if the last snapshot retained entries only for the archiver or a standby."""
         self.logged_bytes = 0
@@ -330,7 +330,7 @@ class DurableReplica(QueueReplica):
         return (
             self.state.applied > self.snapshot_index
             or self.has_unread_entries
-            or self.has_lower_retention
+            or self.has_expired_history
             or self.has_only_expired_holds(now)
         )
 
