@@ -110,6 +110,7 @@ nav:
       - queue-arguments.md
       - metrics-reference.md
       - limits.md
+      - retention.md
       - compatibility.md
       - stability.md
       - backup-format.md

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import logging
 import time
+from datetime import datetime
 from typing import Final
 
 from celery import shared_task
+from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
+from brokers.db.batches import delete_in_batches
 from brokers.features.messages import uploads
 from brokers.features.messages.operations import export
 from brokers.features.retention.operations import retention_period
 from brokers.models import Event
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, schedule
-from monitoring.models import Alert
+from monitoring.models import Alert, AlertChange, MaintenanceWindow, Silence
 from monitoring.notifications import sender
 
 logger = logging.getLogger(__name__)
@@ -69,13 +72,31 @@ def deliver_notifications() -> None:
 
 @shared_task
 def delete_expired_records() -> None:
-    """Delete expired exports, uploads, events, alerts and notifications."""
+    """Delete expired exports, uploads, events, alerts, notifications, silences and maintenance windows."""
     logger.info("deleted %d old exports", export.delete_expired())
     before = timezone.now() - retention_period("events")
-    logger.info("deleted %d old events", Event.objects.filter(started__lt=before).delete()[0])
-    alerts = Alert.objects.filter(resolved__lt=before).delete()[1].get("monitoring.Alert", 0)
-    logger.info(
-        "deleted %d old alerts and %d old notifications", alerts, sender.delete_old_notifications(before)
-    )
+    for expired in (
+        Event.objects.filter(started__lt=before),
+        Alert.objects.filter(resolved__lt=before),
+        sender.expired_notifications(before),
+        _superseded_changes(before),
+        Silence.objects.filter(ends__lt=before),
+        MaintenanceWindow.objects.filter(ends__lt=before, weekly=False),
+    ):
+        if count := delete_in_batches(expired):
+            logger.info("deleted %d old %s", count, expired.model._meta.verbose_name_plural)
     # Last, because the backup store may be unreachable.
     logger.info("deleted %d old uploads", uploads.delete_expired())
+
+
+def _superseded_changes(before: datetime) -> QuerySet[AlertChange]:
+    """Return the old history of open alerts. A flapping alert may never resolve, and fires again and again.
+
+    The newest change of each kind remains, because escalations and late notifications start from it.
+    """
+    later = AlertChange.objects.filter(
+        alert=OuterRef("alert"), state=OuterRef("state"), notified=OuterRef("notified"), pk__gt=OuterRef("pk")
+    )
+    return AlertChange.objects.filter(
+        Exists(later), at__lt=before, alert__resolved__isnull=True, notifications__isnull=True
+    )

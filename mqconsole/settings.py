@@ -355,35 +355,20 @@ CELERY_BROKER_TRANSPORT_OPTIONS = {"confirm_publish": True}
 CELERY_WORKER_HIJACK_ROOT_LOGGER = False
 CELERY_BEAT_SCHEDULER = "monitoring.beat:Scheduler"
 CELERY_BEAT_SCHEDULE = {
-    "fail abandoned operations": {"task": "brokers.tasks.fail_abandoned_operations", "schedule": 60.0},
-    "resume operations": {
-        "task": "brokers.tasks.resume_operations",
-        "schedule": 5.0,
-        "options": {"expires": 5.0},
-    },
-    "sync history bindings": {
-        "task": "brokers.tasks.sync_history_bindings",
-        "schedule": 30.0,
-        "options": {"expires": 30.0},
-    },
-    "run scheduled backups": {"task": "brokers.tasks.run_scheduled_backups", "schedule": 60.0},
-    "export audit head": {"task": "mqconsole.audit.tasks.export_audit_head", "schedule": 60.0},
-    "revalidate single sign-on users": {
-        "task": "mqconsole.accounts.tasks.revalidate_single_sign_on_users",
-        "schedule": 60.0,
-        "options": {"expires": 60.0},
-    },
-    "delete expired sign-in records": {
-        "task": "mqconsole.accounts.tasks.delete_expired_sign_in_records",
-        "schedule": 600.0,
-        "options": {"expires": 600.0},
-    },
-    "deliver notifications": {
-        "task": "monitoring.tasks.deliver_notifications",
-        "schedule": 5.0,
-        "options": {"expires": 5.0},
-    },
-    "delete expired records": {"task": "monitoring.tasks.delete_expired_records", "schedule": 3600.0},
+    # Without an expiry, the task queue grows for as long as no worker runs. The database scheduler ignores Celery's
+    # own option "expires". The minimum allows for busy workers, and for clocks that differ between machines.
+    name: {"task": task, "schedule": period_s, "options": {"expire_seconds": max(period_s, 60)}}
+    for name, task, period_s in (
+        ("fail abandoned operations", "brokers.tasks.fail_abandoned_operations", 60),
+        ("resume operations", "brokers.tasks.resume_operations", 5),
+        ("sync history bindings", "brokers.tasks.sync_history_bindings", 30),
+        ("run scheduled backups", "brokers.tasks.run_scheduled_backups", 60),
+        ("export audit head", "mqconsole.audit.tasks.export_audit_head", 60),
+        ("revalidate single sign-on users", "mqconsole.accounts.tasks.revalidate_single_sign_on_users", 60),
+        ("delete expired sign-in records", "mqconsole.accounts.tasks.delete_expired_sign_in_records", 600),
+        ("deliver notifications", "monitoring.tasks.deliver_notifications", 5),
+        ("delete expired records", "monitoring.tasks.delete_expired_records", 3600),
+    )
 }
 
 # --- Notifications ---

@@ -108,13 +108,15 @@ def retry_now(queryset: QuerySet[Notification]) -> int:
     )
 
 
-def delete_old_notifications(before: datetime) -> int:
-    """Delete finished notifications created before ``before`` and return their number."""
+def expired_notifications(before: datetime) -> QuerySet[Notification]:
+    """Return the finished notifications that were created before ``before`` and are no longer needed."""
     final_states = (State.DELIVERED, State.FAILED, State.DROPPED)
     old = Notification.objects.filter(state__in=final_states, created__lt=before)
     # The notifications of an open alert record which channels have received it (see ``enqueue_missed``).
-    old = old.exclude(alert__state__in=Alert.OPEN)
-    return old.delete()[1].get("monitoring.Notification", 0)
+    # The newest one of each kind is enough for that.
+    same_kind = {name: OuterRef(name) for name in ("alert", "channel", "state", "escalated")}
+    later = Notification.objects.filter(**same_kind, pk__gt=OuterRef("pk"))
+    return old.filter(~Q(alert__state__in=Alert.OPEN) | Exists(later))
 
 
 def _reset_future_times() -> None:

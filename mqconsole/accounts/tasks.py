@@ -6,12 +6,15 @@ from typing import Final
 
 from celery import shared_task
 from django.conf import settings
+from django.contrib.admin.models import LogEntry
+from django.contrib.sessions.models import Session
 from django.db.models import Q
 from django.utils import timezone
 
+from brokers.db.batches import delete_in_batches
+from brokers.features.retention.operations import retention_period
 from mqconsole.accounts import revalidation
-from mqconsole.accounts.models import FailedAttempt, KnownNetwork, User
-from mqconsole.accounts.sessions import SessionStore
+from mqconsole.accounts.models import ApiToken, FailedAttempt, KnownNetwork, User
 from mqconsole.accounts.throttle import FAILURE_WINDOW, TRUST_PERIOD
 
 REVALIDATION_TIMEOUT_S: Final = 30
@@ -36,7 +39,15 @@ def revalidate_single_sign_on_users() -> None:
 
 @shared_task
 def delete_expired_sign_in_records() -> None:
-    """Delete expired sessions, failed attempts and known networks."""
-    SessionStore.clear_expired()
-    FailedAttempt.objects.filter(at__lte=timezone.now() - FAILURE_WINDOW).delete()
-    KnownNetwork.objects.filter(last_used__lte=timezone.now() - TRUST_PERIOD).delete()
+    """Delete expired sessions, failed attempts, known networks, API tokens and the admin site's recent actions."""
+    now = timezone.now()
+    # The audit log keeps the history of tokens, and of changes to users and roles.
+    before = now - retention_period("events")
+    for expired in (
+        Session.objects.filter(expire_date__lt=now),
+        FailedAttempt.objects.filter(at__lte=now - FAILURE_WINDOW),
+        KnownNetwork.objects.filter(last_used__lte=now - TRUST_PERIOD),
+        ApiToken.objects.filter(Q(expires__lt=before) | Q(revoked__lt=before)),
+        LogEntry.objects.filter(action_time__lt=before),
+    ):
+        delete_in_batches(expired)

@@ -30,6 +30,7 @@ from mqconsole.telemetry.logs import escape_field
 
 logger = logging.getLogger(__name__)
 HEADS_FILE: Final = "audit-head.jsonl"
+MAX_HEAD_LINE_BYTES: Final = 160
 REQUEST_ID_KEY: Final = "request"
 """The key of the request ID in an event's details."""
 OPERATION_STATE_PREFIX: Final = "operation."
@@ -267,10 +268,20 @@ def export_head() -> Head | None:
     if head is None:
         return None
     path: Path = settings.MQ_HOME / HEADS_FILE
-    if list(read_heads(path))[-1:] == [(head.seq, head.digest)]:
+    if head.digest.encode() in _read_tail(path):
         return None
     line = json.dumps({"at": timezone.now().isoformat(), "seq": head.seq, "digest": head.digest})
     with path.open("a", encoding="ascii") as file:
         file.write(line + "\n")
     logger.info("audit head: %s", line)
     return head
+
+
+def _read_tail(path: Path) -> bytes:
+    """Return about the last line of the heads file. The file is permanent, so it may be too long to read often."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, path.stat().st_size - MAX_HEAD_LINE_BYTES))
+            return file.read()
+    except FileNotFoundError:
+        return b""

@@ -74,6 +74,8 @@ class SeriesWriter:
                 LatestValues.objects.filter(cluster_id=self._cluster_id, kind=kind).update(at=at)
 
     def _get_or_create_series(self, subjects: Mapping[Subject, int]) -> dict[Subject, int]:
+        # Forget the other subjects: with queue churn they would accumulate, and their rows expire.
+        self._series = {subject: pk for subject, pk in self._series.items() if subject in subjects}
         missing = [subject for subject in subjects if subject not in self._series]
         for offset in range(0, len(missing), BATCH_SIZE):
             batch = missing[offset : offset + BATCH_SIZE]

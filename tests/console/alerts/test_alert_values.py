@@ -177,7 +177,7 @@ def test_a_new_route_is_notified_once_and_others_are_not(clock: Clock, fake: Fak
     assert notified(clock) == ["first", "second"]
     assert Notification.objects.get(channel__name="second").payload["text"] == alert.text
     Notification.objects.update(state=Notification.State.DELIVERED)
-    assert sender.delete_old_notifications(clock.now + timedelta(days=1)) == 0
+    assert not sender.expired_notifications(clock.now + timedelta(days=1))
     set_depth(fake, clock, 0)
     clock.evaluate(601)
     assert notified(clock) == ["first", "first", "second", "second"]
