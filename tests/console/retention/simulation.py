@@ -37,15 +37,15 @@ from tests.console.notification_factories import create_email_channel
 from tests.console.retention.bounds import table_models
 from tests.console.series_factories import NODES, ManualCollector
 
-STEPS_PER_DAY: Final = 4
-STEP: Final = timedelta(days=1) / STEPS_PER_DAY
+CYCLE_DAYS: Final = 2
+"""The workload repeats after this many days."""
 RETENTION: Final = {
     "samples_1m": timedelta(days=2),
     "samples_10m": timedelta(days=7),
     "exports": timedelta(days=3),
     "events": timedelta(days=5),
 }
-"""Shorter than the defaults, so that every table reaches its limit in the first third of a month."""
+"""Shorter than the defaults, so that every table reaches its limit well within a month."""
 TRUST_PERIOD: Final = timedelta(days=6)
 PASSWORD: Final = "a long password"
 EXPORT_FILES: Final = "export files"
@@ -85,16 +85,16 @@ class VirtualClock:
 
 
 class ConsoleSimulation:
-    """A console that is used in the same way every day, so that a bounded table repeats its row counts.
+    """A console whose workload repeats, so that a bounded table repeats its row counts.
 
-    Time advances in steps. Each step runs every task of Celery beat's schedule that has become due, once.
+    Time advances in steps of a day. Each step runs every task of Celery beat's schedule that has become due, once.
     """
 
     def __init__(self, cluster: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
         self._cluster = cluster
         self._clock = VirtualClock(monkeypatch)
         self._start = self._clock.now
-        self._step = 0
+        self._day = 0
         self._task_queue: deque[tuple[str, Any, Any]] = deque()
         monkeypatch.setattr(app, "send_task", self._send_task)
         monkeypatch.setattr(account_tasks, "TRUST_PERIOD", TRUST_PERIOD)
@@ -113,7 +113,7 @@ class ConsoleSimulation:
             cluster=cluster, keep_last=3, keep_daily=4, keep_weekly=0, keep_monthly=0
         )
         create_email_channel("ops@example.com")
-        # The built-in rules would report the hours between two steps as outages.
+        # The built-in rules would report the time between two steps as outages.
         Rule.objects.update(enabled=False)
         for scope in ("jobs.*", "orders"):
             Rule.objects.create(
@@ -122,14 +122,13 @@ class ConsoleSimulation:
 
     def run_day(self, *, is_idle: bool = False) -> None:
         """Advance by one day. On an idle day, no user or client acts."""
-        for step_of_day in range(STEPS_PER_DAY):
-            self._step += 1
-            self._clock.now = self._start + self._step * STEP
-            self._collect(step_of_day, is_idle=is_idle)
-            self._run_periodic_tasks()
-            if not is_idle and step_of_day == STEPS_PER_DAY - 2:
-                self._use_console()
-        if not is_idle:
+        self._day += 1
+        self._clock.now = self._start + timedelta(days=self._day)
+        is_end_of_cycle = self._day % CYCLE_DAYS == 0
+        self._collect(has_backlog=is_end_of_cycle, is_idle=is_idle)
+        self._run_periodic_tasks()
+        if is_end_of_cycle and not is_idle:
+            self._use_console()
             self._sign_in("a wrong password")
 
     def count(self) -> dict[str, int]:
@@ -139,16 +138,15 @@ class ConsoleSimulation:
             BACKUP_FOLDERS: len(Store().names()),
         }
 
-    def _collect(self, step_of_day: int, *, is_idle: bool) -> None:
+    def _collect(self, *, has_backlog: bool, is_idle: bool) -> None:
         """Sample a cluster in which each day has a new queue with a backlog, and a node restarts."""
-        now, job_queue = time.time(), f"jobs.{(self._step - 1) // STEPS_PER_DAY}"
-        # The backlog of "orders" clears so briefly that its flapping alert never resolves.
-        queues = [queue("orders", ready=0 if step_of_day == 0 else 100)]
+        now, job_queue = time.time(), f"jobs.{self._day}"
+        # The backlog of "orders" clears for only one evaluation, so its flapping alert never resolves.
+        queues = [queue("orders", ready=100 if has_backlog else 0)]
         if not is_idle:
-            queues.append(queue(job_queue, ready=100 + step_of_day))
-            declaration = ClientAction(now, "declared", "/", job_queue, "app", f"10.0.0.1:{self._step}")
-            outages = [Outage("node3", now - 60, now)] if step_of_day == 0 else []
-            events.record_events(self._cluster, queues, [declaration], outages)
+            queues.append(queue(job_queue, ready=100))
+            declaration = ClientAction(now, "declared", "/", job_queue, "app", f"10.0.0.1:{self._day}")
+            events.record_events(self._cluster, queues, [declaration], [Outage("node3", now - 60, now)])
         by_subject = {Subject("queue", item.name): item for item in queues}
         self.collector.sampler.tick(int(now), ClusterSample(NODES, by_subject, is_full=True))
         self.collector.write(int(now))
@@ -170,7 +168,7 @@ class ConsoleSimulation:
             app.tasks[name].run(*args, **kwargs)
 
     def _sign_in(self, password: str) -> Client:
-        client = Client(REMOTE_ADDR=f"10.{self._step}.0.1")
+        client = Client(REMOTE_ADDR=f"10.{self._day}.0.1")
         client.post(reverse("login"), {"username": self._admin.username, "password": password})
         return client
 

@@ -24,13 +24,14 @@ from tests.console.notification_factories import create_email_channel, fire_aler
 from tests.console.retention.bounds import BOUNDED, EXPIRING, PERMANENT, table_models
 from tests.console.retention.simulation import (
     BACKUP_FOLDERS,
+    CYCLE_DAYS,
     EXPORT_FILES,
     ConsoleSimulation,
     load_beat_schedule,
 )
 
 DAYS: Final = 30
-SETTLED_DAY: Final = 10
+SETTLED_DAY: Final = 12
 """By this day, every retention period of the simulation has passed."""
 LEVELING: Final = (*EXPIRING, EXPORT_FILES, BACKUP_FOLDERS)
 LONG_AGO: Final = timedelta(days=100)
@@ -69,10 +70,10 @@ def test_tables_level_off_within_30_days(
             {title: {name: counts[name] for name in names} for title, names in panels.items()}, Path(chart)
         )
 
-    growing = [
-        name for name in (*LEVELING, *BOUNDED) if max(counts[name][SETTLED_DAY:]) > counts[name][SETTLED_DAY]
-    ]
-    assert {name: counts[name] for name in growing} == {}
+    limits = {
+        name: max(counts[name][SETTLED_DAY - CYCLE_DAYS : SETTLED_DAY]) for name in (*LEVELING, *BOUNDED)
+    }
+    assert {name: counts[name] for name in limits if max(counts[name][SETTLED_DAY:]) > limits[name]} == {}
     # An empty table would level off without any retention.
     assert [name for name in LEVELING if not counts[name][-1]] == []
     flapping = Alert.objects.get(subject="orders")
@@ -84,9 +85,10 @@ def test_tables_level_off_within_30_days(
     BackupSchedule.objects.update(enabled=False)  # Each backup is an operation.
     simulation.run_day(is_idle=True)
     before = simulation.count()
-    simulation.run_day(is_idle=True)
+    for _ in range(CYCLE_DAYS):
+        simulation.run_day(is_idle=True)
     assert simulation.count()["brokers.Operation"] == before["brokers.Operation"]
-    # The audit log records the deletion of the day's two expired API tokens.
+    # The audit log records the deletion of the cycle's two expired API tokens.
     assert simulation.count()["audit.Event"] == before["audit.Event"] + 2
 
 
