@@ -31,11 +31,11 @@ from monitoring.timeseries.subject import Subject
 from mqconsole.accounts import tasks as account_tasks
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.celery import app
-from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.console.notification_factories import create_email_channel
 from tests.console.retention.bounds import table_models
-from tests.console.series_factories import NODES, ManualCollector
+from tests.console.series_factories import ManualCollector
 
 CYCLE_DAYS: Final = 2
 """The workload repeats after this many days."""
@@ -148,7 +148,7 @@ class ConsoleSimulation:
             declaration = ClientAction(now, "declared", "/", job_queue, "app", f"10.0.0.1:{self._day}")
             events.record_events(self._cluster, queues, [declaration], [Outage("node3", now - 60, now)])
         by_subject = {Subject("queue", item.name): item for item in queues}
-        self.collector.sampler.tick(int(now), ClusterSample(NODES, by_subject, is_full=True))
+        self.collector.sampler.tick(int(now), ClusterSample({"node1": node(1)}, by_subject, is_full=True))
         self.collector.write(int(now))
         self.collector.downsample(now)
         token = self.collector.lease_token
