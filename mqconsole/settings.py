@@ -356,8 +356,8 @@ CELERY_WORKER_HIJACK_ROOT_LOGGER = False
 CELERY_BEAT_SCHEDULER = "monitoring.beat:Scheduler"
 CELERY_BEAT_SCHEDULE = {
     # Without an expiry, the task queue grows for as long as no worker runs. The database scheduler ignores Celery's
-    # own option "expires". The minimum allows for busy workers, and for clocks that differ between machines.
-    name: {"task": task, "schedule": period_s, "options": {"expire_seconds": max(period_s, 60)}}
+    # own option "expires". It is long, so that a backlog or a wrong clock does not skip tasks.
+    name: {"task": task, "schedule": period_s, "options": {"expire_seconds": 60 * period_s}}
     for name, task, period_s in (
         ("fail abandoned operations", "brokers.tasks.fail_abandoned_operations", 60),
         ("resume operations", "brokers.tasks.resume_operations", 5),

@@ -16,8 +16,9 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.db import transaction
-from django.db.models import Exists, F, OuterRef, Q, QuerySet
-from django.db.models.functions import Least
+from django.db.models import Exists, F, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models.fields.json import KT
+from django.db.models.functions import Coalesce, Least
 from django.utils import timezone
 
 from brokers.db import leases
@@ -113,10 +114,11 @@ def expired_notifications(before: datetime) -> QuerySet[Notification]:
     final_states = (State.DELIVERED, State.FAILED, State.DROPPED)
     old = Notification.objects.filter(state__in=final_states, created__lt=before)
     # The notifications of an open alert record which channels have received it (see ``enqueue_missed``).
-    # The newest one of each kind is enough for that.
-    same_kind = {name: OuterRef(name) for name in ("alert", "channel", "state", "escalated")}
-    later = Notification.objects.filter(**same_kind, pk__gt=OuterRef("pk"))
-    return old.filter(~Q(alert__state__in=Alert.OPEN) | Exists(later))
+    # They also record the causes that it has reported. The newest one of each kind is enough for both.
+    cause = Coalesce(KT("payload__alert__diagnosis__cause"), Value(""), output_field=TextField())
+    same_kind = {name: OuterRef(name) for name in ("alert", "channel", "state", "escalated", "cause")}
+    later = Notification.objects.alias(cause=cause).filter(**same_kind, pk__gt=OuterRef("pk"))
+    return old.annotate(cause=cause).filter(~Q(alert__state__in=Alert.OPEN) | Exists(later))
 
 
 def _reset_future_times() -> None:

@@ -30,7 +30,7 @@ from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
-_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:)[^/]*(?=@)")
+_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:).*(?=@)")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:

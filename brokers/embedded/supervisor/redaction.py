@@ -24,12 +24,15 @@ _SYSTEM_ERRORS: Final = frozenset(repr(os.strerror(code)) for code in errno.erro
 # An exception's text and further lines, such as PostgreSQL's DETAIL, can contain any data. Shortening can remove
 # an opening quote.
 _UNSAFE_REST: Final = re.compile(
-    r"((?:(?<=\wError:)|(?<=Exception:)) (?!\[Errno )|\\n|\[\d+ characters omitted\]).*"
+    r"((?:(?<=\wError:)|(?<=Exception:)) (?!\[Errno )"
+    r"|(?<=closed by client: \d{3}) |\\n|\[\d+ characters omitted\]).*"
 )
 _QUOTED: Final = re.compile(
     r"""(?P<resource>\b(?:[Qq]ueue|exchange|vhost|responded to) )?(?<!\w)b?(['"])(?:\\.?|(?!\2)[^\\])*(?:\2|$)"""
 )
-_URL: Final = re.compile(r"://(?:\S*@)?(?P<host>\[[\w:]+\]|[\w.-]*)(?P<port>:\d+\b)?(?P<rest>[^\s'\"]*)")
+_URL: Final = re.compile(
+    r"://(?:\S{0,512}@)?(?P<host>\[[\w:]+\]|[\w.-]*)(?P<port>:\d+\b)?(?P<rest>[^\s'\"]*)"
+)
 _LONG_WORD: Final = re.compile(r"[\w+=-]{24,}")
 _IDENTIFIER: Final = re.compile(r"[a-z_-]+(=\d*)?|[A-Z_]+")
 _TRACEBACK_PART: Final = re.compile(

@@ -49,6 +49,8 @@ TEXT_FIELDS: Final = frozenset(
 _SECRET_NAME: Final = re.compile(r"PASS(WORD)?$|SECRET(_ACCESS_KEY)?$|TOKEN$|COOKIE$")
 """Matches the secret variables of RabbitMQ, PostgreSQL and AWS, which the schema does not declare."""
 _URL_PASSWORD: Final = re.compile(r"://[^/:]*:(.+)@")
+_PLAIN_WORD: Final = re.compile(r"[a-z]{1,10}\d?")
+"""Masking a password such as "guest" or "node1" in the report's predictable text would reveal it."""
 
 Write = Callable[[str], None]
 
@@ -113,7 +115,9 @@ def build_report(home: Path, timeout_s: float) -> Report:
             **{f"Log of {name}, newest first": partial(_write_log, home, name) for name in tuple(logs)},
         },
     )
-    return _format_report(parts, set(filter(None, secrets)))
+    return _format_report(
+        parts, {secret for secret in secrets if secret and not _PLAIN_WORD.fullmatch(secret)}
+    )
 
 
 def _format_report(parts: Sequence[_Part], secrets: Collection[str]) -> Report:
@@ -130,11 +134,10 @@ def _find_secrets(home: Path, add: Write) -> None:
     """Pass each secret of this machine to ``add``. Then raise ``ConfigError`` if one was unreadable."""
     for name, value in dict(os.environ).items():
         variable = VARIABLES.get(name)
-        # Masking a default, such as "guest", in all other text would reveal that it is in use.
-        if (variable.is_secret if variable else _SECRET_NAME.search(name)) and value != "guest":
+        if variable.is_secret if variable else _SECRET_NAME.search(name):
             for item in (value, *value.splitlines(), *(value.split(",") if name.endswith("KEYS") else ())):
                 add(item.strip())
-        if (url := _URL_PASSWORD.search(value)) and url[1] != "guest":
+        if url := _URL_PASSWORD.search(value):
             add(url[1])
             add(unquote(url[1]))
     files = [str(home / "admin-password"), str(home / "secret-key"), env.MQ_JOIN_SECRET_FILE]

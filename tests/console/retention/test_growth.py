@@ -115,6 +115,23 @@ def test_open_alert_keeps_its_newest_notification_and_is_not_sent_again(row: Clu
     assert outbox.enqueue_missed() == 0
 
 
+@pytest.mark.integration
+def test_open_alert_keeps_a_notification_of_each_cause(row: Cluster) -> None:
+    create_email_channel("ops@example.com")
+    first = fire_alert(seconds_ago=LONG_AGO.total_seconds())
+    for _ in range(3):
+        outbox.enqueue([AlertChange.objects.create(alert=first.alert, state=first.state, at=first.at)])
+    notifications = list(Notification.objects.order_by("pk"))
+    for notification, cause in zip(
+        notifications, ("no_consumers", "stuck_consumer", "stuck_consumer"), strict=True
+    ):
+        notification.payload["alert"]["diagnosis"] = {"cause": cause}
+        notification.state, notification.created = Notification.State.DELIVERED, first.at
+        notification.save()
+    delete_expired_records()
+    assert list(Notification.objects.order_by("pk")) == notifications[::2]
+
+
 def test_weekly_maintenance_window_does_not_expire(row: Cluster) -> None:
     ends = timezone.now() - LONG_AGO
     for weekly in (False, True):

@@ -29,6 +29,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
     "line",
     [
         "cannot reach amqp://app:planted@mq:5672/shop?password=planted",
+        "connection 1 closed: closed by client: 541 invalid order planted",
         "s3://key:planted/planted@planted@bucket/path",
         "cut off at postgres://app:planted",
         "POST https://hooks.example.org/services/planted failed",
@@ -112,3 +113,8 @@ def test_a_hung_part_is_recorded_and_a_long_one_is_truncated(
     released.set()
     monkeypatch.setattr(report, "_write_versions", lambda write: write("a " * report.MAX_PART_CHARS * 2))
     assert len(report.build_report(home, WAIT_TIMEOUT_S).text) < 2 * report.MAX_PART_CHARS
+
+
+def test_masking_does_not_reveal_a_password_that_is_a_word_of_the_report(home: Path) -> None:
+    os.environ["MQ_DEFAULT_PASSWORD"] = "mqconsole"
+    assert "== Versions ==\nmqconsole " in report.build_report(home, 60).text
