@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # A test reads the history of the regression seeds.
+          # Tests read the history of the regression seeds, and run the commit of the previous release.
           fetch-depth: 0
       - run: git config --system --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2

@@ -6,12 +6,14 @@ import hashlib
 import io
 import json
 import os
+import subprocess
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.prerequisites import require_program, skip_loudly
 
 RELEASES_DIR: Final = PROJECT_ROOT / "tests" / "data" / "releases"
 TEST_PASSWORD: Final = "test-data-not-a-secret"
@@ -39,6 +41,21 @@ class Release:
     def commit(self) -> str:
         """The commit whose code wrote the data. Build it to run this release."""
         return (self.folder / "commit").read_text(encoding="ascii").strip()
+
+    def check_out(self, folder: Path) -> Path:
+        """Write the code to the empty ``folder``, and return it. Skip the test if Git lacks the commit."""
+        require_program("git", "git")
+        git = subprocess.run(["git", "archive", self.commit], cwd=PROJECT_ROOT, capture_output=True)
+        if git.returncode:
+            skip_loudly(
+                f"cannot read commit {self.commit} of release {self.version} ({git.stderr.decode().strip()}); "
+                "in a shallow clone, run: git fetch --unshallow"
+            )
+        subprocess.run(["tar", "--extract", "--directory", folder], input=git.stdout, check=True)
+        # The version then includes the commit, and so differs from that of code with the same release number.
+        (folder / ".git").mkdir()
+        (folder / ".git" / "HEAD").write_text(self.commit, encoding="ascii")
+        return folder
 
     def read_manifest(self) -> Manifest:
         manifest: Manifest = json.loads((self.folder / "manifest.json").read_bytes())
