@@ -131,7 +131,7 @@ def test_upgrade_with_the_primary_first(sites: SitesWithConsole, clients: Client
     sites.start_upgrade()
     for index, machine in enumerate(sites.read_prompts()):
         if index == 1:
-            sites.kill_node(sites.first)  # Its node still runs the release, and is in service.
+            sites.kill_node(machine)  # It still runs the release, and the previous machine runs this code.
         restart(sites, clients, machine, PROJECT_ROOT)
     assert sites.read_versions() == {__version__}
     sites.wait_until_replicated()

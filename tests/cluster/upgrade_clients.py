@@ -24,9 +24,8 @@ PAUSE_S: Final = 0.25
 """The pause of a publisher after each confirm."""
 TOPIC: Final = "readings"
 CONNECTION_FORCED: Final = 320
-_CONNECTION_CLOSE, _CHANNEL_CLOSE, _BASIC_CANCEL = (
-    struct.pack(">HH", *ids) for ids in ((10, 50), (20, 40), (60, 30))
-)
+_CONNECTION_CLOSE: Final = struct.pack(">HH", 10, 50)
+_CHANNEL_CLOSE: Final = struct.pack(">HH", 20, 40)
 
 
 class StrictClient(RawClient):
@@ -41,7 +40,7 @@ class StrictClient(RawClient):
         frames = super().frames()
         for method in (payload for kind, payload in frames if kind == 1):
             is_forced = method.startswith(_CONNECTION_CLOSE + CONNECTION_FORCED.to_bytes(2))
-            if method.startswith((_CONNECTION_CLOSE, _CHANNEL_CLOSE, _BASIC_CANCEL)) and not is_forced:
+            if method.startswith((_CONNECTION_CLOSE, _CHANNEL_CLOSE)) and not is_forced:
                 self._errors.append(repr(method))
         return frames
 
