@@ -37,6 +37,8 @@ class StrictClient(RawClient):
             super().__init__(DEFAULT_AMQP_PORT)
 
     def frames(self) -> list[tuple[int, bytes]]:
+        if self._pending_frames:  # They were checked when they arrived.
+            return super().frames()
         frames = super().frames()
         for method in (payload for kind, payload in frames if kind == 1):
             is_forced = method.startswith(_CONNECTION_CLOSE + CONNECTION_FORCED.to_bytes(2))
