@@ -25,6 +25,7 @@ help:
 	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues and 200 open browsers"
+	@echo "make soak   run the compiled build for two hours, and check that its resource use levels off; ARGS=--help lists options"
 	@echo "make compile  copy the checkout to build/compiled and compile its engine; needs a C compiler"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
 	@echo "make docs   build the documentation site into site/"
@@ -156,6 +157,10 @@ bench-console: $(VENV)/.dev-installed
 	$(BIN)/python -m tests.bench.many_queues
 	$(BIN)/python -m tests.bench.console
 	$(BIN)/python -m tests.bench.management_api
+
+.PHONY: soak
+soak: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
+	$(BIN)/python -m tests.soak $(ARGS)
 
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
 	--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock"

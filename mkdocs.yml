@@ -128,6 +128,7 @@ nav:
       - contributing.md
       - testing.md
       - benchmarks.md
+      - soak-test.md
       - developing-operations.md
       - developing-pages.md
       - broker.md

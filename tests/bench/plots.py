@@ -30,6 +30,11 @@ def draw(title: str, points: dict[int, Result], path: Path) -> None:
     _finish(latency, points, title, "Confirm latency in ms (lower is better)")
     legend = dict(zip(*latency.get_legend_handles_labels()[::-1], strict=True))
     figure.legend(legend.values(), legend, loc="outside lower center", ncols=3, frameon=False)
+    save(figure, path)
+
+
+def save(figure: Figure, path: Path) -> None:
+    """Write an SVG file that depends only on the figure."""
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "bench"}):
         # The opaque background keeps the plot readable on dark pages.
         figure.savefig(path, facecolor="white", metadata={"Date": None, "Creator": None})

@@ -22,7 +22,6 @@ from typing import Any, Final
 
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
-from brokers.models import Operation
 from tests.cluster.harness import Cluster, free_base_port, free_port, remove_home
 from tests.cluster.services import pause_process_group
 from tests.timeouts import WAIT_TIMEOUT_S, ReadinessTimeout
@@ -38,6 +37,12 @@ RUN_COMMAND: Final = (sys.executable, "manage.py", "run")
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def _is_open(operation: dict[str, Any]) -> bool:
+    from brokers.models import Operation  # The soak test imports this module without Django's settings.
+
+    return operation["state"] in Operation.OPEN_STATES
 
 
 class RunProcess:
@@ -242,7 +247,7 @@ class Stack:
 
         def reached() -> bool:
             row = self.operation(operation_id)
-            return row["state"] not in Operation.OPEN_STATES or row["progress"] >= 100 * fraction
+            return not _is_open(row) or row["progress"] >= 100 * fraction
 
         self.cluster.wait_for(reached, f"operation {operation_id} is at {fraction:.0%}", WAIT_TIMEOUT_S)
 
@@ -251,7 +256,7 @@ class Stack:
 
         def finished_row() -> dict[str, Any] | None:
             row = self.operation(operation_id)
-            return None if row["state"] in Operation.OPEN_STATES else row
+            return None if _is_open(row) else row
 
         return self.cluster.wait_for(
             finished_row, f"operation {operation_id} has finished", 2 * WAIT_TIMEOUT_S

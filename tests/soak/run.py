@@ -1,0 +1,203 @@
+"""Runs both sites under their supervisors, injects the faults, and appends the measurements to a data file."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import ExitStack, closing, suppress
+from itertools import cycle
+from pathlib import Path
+from typing import Any, Final
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.processes import node_name
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.bench import builds
+from tests.bench.processes import descendants
+from tests.bench.rawclient import RawClient
+from tests.bench.results import COMPILED
+from tests.cluster.harness import free_base_port, free_port, remove_home
+from tests.cluster.stack import RunProcess, Stack, SupervisedCluster
+from tests.cluster.traffic import Traffic
+from tests.soak.workload import Churn
+
+SAMPLE_INTERVAL_S: Final = 10.0
+FAULT_INTERVAL_S: Final = 120.0
+FREEZE_S: Final = 8.0
+FAULTS: Final = (
+    *(("kill", "node2"), ("freeze", "node1"), ("kill", "node3"), ("freeze", "standby node1")),
+    *(("kill", "node2"), ("freeze", "archiver"), ("freeze", "node3"), ("freeze", "web")),
+)
+KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
+"""A restart hides a leak, so all other processes must live for the entire run."""
+HISTORY_RETENTION_MS: Final = 60_000
+VERIFIED_QUEUE: Final = "soak.verified"
+SOURCE: Final = builds.SOURCES[COMPILED]
+MANAGE: Final = (sys.executable, str(SOURCE / "manage.py"))
+
+
+def _process_name(home: Path, pid: int) -> str:
+    """Return the name of a node, of a service forked from the preloader, or of the module that ``pid`` runs."""
+    name = node_name(home, pid) or Path(f"/proc/{pid}/comm").read_text().strip()
+    arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    if name.startswith("python") and "-m" in arguments:
+        return (
+            arguments[arguments.index("-m") + 1].removeprefix("brokers.embedded.").removeprefix("mqconsole.")
+        )
+    return name
+
+
+def _measure_process(pid: int) -> dict[str, float]:
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    # Mapped files are omitted, because the kernel can drop them. A zombie has no memory fields.
+    memory_kb = sum(int(status.get(field, "0").split()[0]) for field in ("RssAnon", "VmSwap"))
+    return {
+        "memory": memory_kb * 1024 / 1e6,
+        "descriptors": len(list(Path(f"/proc/{pid}/fd").iterdir())),
+        "threads": int(status["Threads"]),
+    }
+
+
+def _disk_mb(paths: Iterable[Path]) -> float:
+    total = 0
+    for path in paths:
+        with suppress(FileNotFoundError):  # The file was deleted after it was listed.
+            total += path.stat().st_blocks * 512
+    return total / 1e6
+
+
+def _files(folder: Path) -> list[Path]:
+    # Unlike rglob, os.walk skips a folder that is deleted meanwhile.
+    return [Path(parent, name) for parent, _, names in os.walk(folder) for name in names]
+
+
+class Soak:
+    """A primary with three nodes, the console, the archive and the demo, and a standby with one node."""
+
+    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        self.mqtt_port = free_base_port(3)
+        for name in ("primary", "standby"):
+            if (directory / name).exists():
+                raise SystemExit(f"{directory / name} exists. Delete it, or pass another --output.")
+        self.stack = stack = Stack(
+            directory / "primary", (*MANAGE, "run"), PYTHONPATH=str(SOURCE), MQ_MQTT_PORT=str(self.mqtt_port)
+        )
+        cleanup.callback(stack.close)
+        home, port = directory / "standby", free_base_port(1)
+        self.standby = SupervisedCluster(home, 1, base=port)
+        standby = RunProcess(
+            home, port, free_port(), (*MANAGE, "cluster", "run"), PYTHONPATH=str(SOURCE), MQ_NODES="1"
+        )
+        cleanup.callback(remove_home, home)
+        cleanup.callback(standby.interrupt)
+        self.standby.wait_for_quorum()
+        self._sites = {"": (stack.cluster, stack.run), "standby ": (self.standby, standby)}
+        for cluster, _ in self._sites.values():
+            for name in cluster.names:
+                builds.verify(cluster.control, name, COMPILED)
+        control = stack.cluster.control
+        self.standby.control.send(api.StandbyFollow(control.send(api.StandbyInvite())["invitation"]))
+        self._manage("archive", "on", "--keep-days", "1", "--base-hours", "1")
+        self._manage("demo", "start")
+        policy = {"name": "soak", "pattern": ".*", "apply_to": "queues", "priority": -1}
+        for vhost in ("/", "demo"):
+            definition = {"retention-ms": HISTORY_RETENTION_MS}
+            control.call("set_policy", {**policy, "vhost": vhost, "definition": definition})
+
+    def _manage(self, *arguments: str) -> str:
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}
+        env = {**inherited, "PYTHONPATH": str(SOURCE), "MQ_HOME": str(self.stack.home)}
+        return subprocess.check_output([*MANAGE, *arguments], env=env, text=True)
+
+    def processes(self) -> dict[str, list[int]]:
+        """Return the PIDs by service. A service's own process precedes its children."""
+        pids = defaultdict(list)
+        for prefix, (cluster, supervisor) in self._sites.items():
+            pids[f"{prefix}supervisor"].append(supervisor.process.pid)
+            for pid in descendants(supervisor.process.pid):
+                with suppress(FileNotFoundError, ProcessLookupError):  # The process has exited.
+                    name = _process_name(cluster.config.home, pid)
+                    pids[prefix + name].append(pid)
+        return dict(pids)
+
+    def sample(self) -> dict[str, Any]:
+        """Return each service's PID, and the values by "metric/subject". Sizes are in MB."""
+        values, processes = defaultdict[str, float](float), self.processes()
+        for name, pids in processes.items():
+            for pid in pids:
+                with suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # It has exited.
+                    for metric, value in _measure_process(pid).items():
+                        values[f"{metric}/{name}"] += value
+        for prefix, (cluster, _) in self._sites.items():
+            for name in cluster.names:
+                values[f"raft log/{prefix}{name}"] = _disk_mb(_files(cluster.config.data_dir(name)))
+            logs = cluster.config.home / "logs"
+            largest = max(_disk_mb(logs.glob(f"{log.name}*")) for log in logs.glob("*.log"))
+            values[f"text log/{prefix}largest"] = largest
+        values["archive/primary"] = _disk_mb(_files(self.stack.home / "backups"))
+        values["database/primary"] = _disk_mb(self.stack.home.glob("console.sqlite3*"))
+        return {
+            "pids": {name: pids[0] for name, pids in processes.items()},
+            "values": {series: round(value, 2) for series, value in values.items()},
+        }
+
+    def inject(self, action: str, name: str) -> None:
+        """Kill or freeze a service. The supervisor restarts a killed one."""
+        pid = self.processes()[name][0]
+        if action == "kill":
+            os.kill(pid, signal.SIGKILL)
+            return
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            time.sleep(FREEZE_S)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    def recovery_points_s(self) -> dict[str, float | None]:
+        """Return the recovery points of the standby and the archive. A stalled one would level off, too."""
+        (archive,) = json.loads(self._manage("archive", "status", "--json"))["archives"]
+        standby = self.standby.control.send(api.StandbyStatus())
+        return {"standby": standby.recovery_point_s, "archive": archive["recovery_point_seconds"]}
+
+
+def run(duration_s: float, data_file: Path) -> None:
+    """Run the soak test. ``data_file`` gets one JSON object per line, and the last one has the key ``end``."""
+    with ExitStack() as cleanup:
+        output = cleanup.enter_context(data_file.open("w", encoding="utf-8", buffering=1))
+        soak = Soak(data_file.parent, cleanup)
+        ports, traffic = soak.stack.ports, Traffic(VERIFIED_QUEUE)
+        client = RawClient(ports[0])
+        with client.socket:
+            client.declare(VERIFIED_QUEUE)
+        traffic.window = 5
+        traffic.publish(ports[::-1], pause=0.25)
+        traffic.consume(ports[1:] + ports[:1])
+        churn = cleanup.enter_context(closing(Churn(soak.stack, soak.mqtt_port)))
+        started_at, faults, fault_at_s = time.monotonic(), cycle(FAULTS), FAULT_INTERVAL_S / 2
+
+        def record(**fields: Any) -> None:
+            print(json.dumps({"at_s": round(time.monotonic() - started_at), **fields}), file=output)
+
+        commit = subprocess.check_output(["git", "describe", "--always"], cwd=PROJECT_ROOT, text=True)
+        record(start={"date": time.strftime("%Y-%m-%d"), "commit": commit.strip(), "cores": os.cpu_count()})
+        while (elapsed_s := time.monotonic() - started_at) < duration_s:
+            record(**soak.sample())
+            # The last fault leaves time to recover before the final checks.
+            if fault_at_s <= elapsed_s < duration_s - FAULT_INTERVAL_S / 2:
+                fault_at_s, fault = fault_at_s + FAULT_INTERVAL_S, next(faults)
+                record(fault=fault)
+                soak.inject(*fault)
+            time.sleep(SAMPLE_INTERVAL_S)
+        problems, messages = churn.problems(), {}
+        try:
+            messages = traffic.finish().check()
+        except AssertionError as error:
+            problems.append(f"The verified traffic failed its check: {error}")
+        counts = {"messages": messages, "completed": churn.completed, "failed": churn.failed}
+        record(end={"problems": problems, **counts, "recovery_points_s": soak.recovery_points_s()})
