@@ -183,6 +183,7 @@ class Archiver:
         if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
         self._boots = {node: poll.boot for node, poll in first_polls.items()}
+        self._forget_deleted_queues(declared)
         restarts = self._find_restarts(manifest, declared)
         round_, self.has_more = self._build_round(manifest, declared, moment, first_polls, restarts, settings)
         if not has_definitions:
@@ -251,6 +252,13 @@ class Archiver:
             manifest.start_segment(cluster_id)
         else:
             manifest.segment = replace(manifest.segment, cluster_id=cluster_id)
+
+    def _forget_deleted_queues(self, declared: TopologySnapshot) -> None:
+        groups = {queue.group for queue in declared.queues}
+        self._needs_snapshot &= groups
+        for times in (self._retry_at, self._unreadable_since):
+            for group in times.keys() - groups:
+                del times[group]
 
     def _find_restarts(self, manifest: ManifestWriter, declared: TopologySnapshot) -> dict[int, Reason]:
         """Return the Raft groups that must be archived from scratch, with the reason for each.

@@ -19,6 +19,7 @@ from concurrent.futures import Future, wait
 from math import inf
 from typing import Final, TypeVar
 
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.hosts import UNKNOWN_SUFFIX, is_ip_address
 
 TIMEOUT_S: Final = 1.0
@@ -79,7 +80,7 @@ class Lookups:
 
     def reset(self) -> None:
         self._lock = threading.Lock()
-        self._by_name: dict[str, _Lookup] = {}
+        self._by_name = RecentDict[str, _Lookup]()
         self._waiting: deque[_Lookup] = deque()
         self._thread_count = 0
 

@@ -721,3 +721,20 @@ def test_times_that_the_clock_repeats_are_a_gap(harness: ArchiverHarness) -> Non
     assert [gap.reason for gap in reader.point_at(harness.clock.now).gaps] == ["clock"]
     assert status.complete is not None
     assert recover_contents(reader, status.complete) == {"orders": [b"a"]}
+
+
+def test_the_archiver_forgets_the_failures_of_deleted_queues(harness: ArchiverHarness) -> None:
+    archiver, logs = harness.archiver, harness.logs
+    released, damaged = logs.declare("released"), logs.declare("damaged")
+    harness.round()
+    for queue in (released, damaged):
+        queue.publish(b"unreadable")
+    released.first_retained_index, damaged.damaged_index = len(released.entries) + 1, len(damaged.entries)
+    harness.round()
+    archiver._retry_at[released.group] = harness.clock.now + HOUR_S
+    assert archiver._needs_snapshot
+    assert archiver._unreadable_since
+    logs.delete("released")
+    logs.delete("damaged")
+    harness.round()
+    assert (archiver._needs_snapshot, archiver._unreadable_since, archiver._retry_at) == (set(), {}, {})

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine import resolver
+from brokers.embedded.engine.core import recent
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 
@@ -92,3 +93,13 @@ def test_an_address_that_hangs_or_refuses_does_not_hide_the_next(monkeypatch: py
     with pytest.raises(ConnectionRefusedError, match="refuses first"):
         asyncio.run(resolver.connect_first(["refuses first", "refuses too"], connect, discarded.append))
     assert not discarded
+
+
+@pytest.mark.usefixtures("dns")
+def test_only_recent_names_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent, "MAX_RECENT_KEYS", 2)
+    lookups = resolver.Lookups()
+    for number in range(5):
+        lookups.current(f"shovel-{number}.invalid.example")
+    until(lambda: not lookups._thread_count, "the lookups have ended")
+    assert len(lookups._by_name) == 2

@@ -39,6 +39,7 @@ from brokers.embedded.engine.core.queue.retention import downsample
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.gate_stats import gate_row
 from brokers.embedded.engine.management.queue_histograms import (
@@ -192,7 +193,7 @@ class QueueRows(Component):
         """The time at which each row changes without any event: a rate expires, a replica catches up, or
         messages age.
         """
-        self._failed: set[int] = set()
+        self._failed = RecentDict[int, None]()
         """The queues whose row could not be built. The error is logged only once."""
         self._sweep = Sweep(IDLE_REFRESH_PASSES, IDLE_ROWS_PER_PASS)
         self._live: list[tuple[int, bool]] = []
@@ -331,7 +332,7 @@ class QueueRows(Component):
     def _on_fault(self, group: int, error: Exception) -> None:
         """Log a failure to build a queue's statistics, once per queue. The queue keeps working."""
         if group not in self._failed:
-            self._failed.add(group)
+            self._failed[group] = None
             _log.error(
                 "cannot build the statistics of %s: %r",
                 self._directory.queue_name(group),

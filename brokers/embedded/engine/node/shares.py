@@ -146,6 +146,9 @@ class Shares:
             for name in account.vhosts.keys() - vhosts.keys() - {BEFORE_LOGIN}:
                 if not account.vhosts[name].size:
                     del account.vhosts[name]
+        for name in self.stored.keys() - vhosts.keys():
+            if not self.stored[name]:
+                del self.stored[name]
         backlogs = self._queues.publish_backlog.vhosts
         for name in backlogs.keys() - self.memory.vhosts.keys():
             del backlogs[name]

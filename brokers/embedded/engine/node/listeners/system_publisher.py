@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route as find_queues
@@ -46,7 +47,7 @@ class SystemPublisher:
         self._generation = metadata.generation
         self._routes: dict[tuple[str, str], tuple[QueueInfo, ...] | None] = {}
         """Results of ``static_route`` by vhost and routing key, valid for ``_generation``."""
-        self._reported_vhosts: set[str] = set()
+        self._reported_vhosts = RecentDict[str, None]()
 
     def has_bindings(self, vhost: str) -> bool:
         """Return whether a message could reach a queue. The queues of a standby get only the primary's messages."""
@@ -79,7 +80,7 @@ class SystemPublisher:
                         proxy.publishes.add(None, 0, route, header, body)
         except WorkLimitExceeded as error:
             if vhost not in self._reported_vhosts:
-                self._reported_vhosts.add(vhost)
+                self._reported_vhosts[vhost] = None
                 _log.warning(
                     "%s of vhost '%s' drops messages that it cannot route: %s",
                     *(self._description, vhost, error.text),

@@ -30,6 +30,7 @@ from brokers.embedded.engine.core.mqtt.topics import get_transient_queue, is_mqt
 from brokers.embedded.engine.core.mqtt.versions import RetainedOrder
 from brokers.embedded.engine.core.pacing import FairQueue
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.core.routing.topic import TopicTrie
 from brokers.embedded.engine.node.mqtt.corrections import send_all_corrections
 from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
@@ -110,7 +111,7 @@ class MqttSessions:
         self._will_waiters: list[tuple[str, str, float, CompletionCallback]] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._correcting: set[RetainedOrder] = set()
-        self._served_until: dict[str, int] = {}
+        self._served_until = RecentDict[str, int]()
         """The last time (ms) at which each process had a lease, by the prefix of its connection IDs."""
         self._first_checked_at = self._checked_at = 0
         self._retained = RetainedCopies(cluster, lost_nodes, self.start_task)

@@ -29,6 +29,7 @@ from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import (
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
+from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.router import route
 from brokers.embedded.engine.node.pacing import OVER_BUDGET_RETRY_MS, OverBudgetBackoff
@@ -61,7 +62,7 @@ class DeadLettering:
         self._mark = mark
         self._guard = guard
         self._publishers: dict[int, DeadLetterPublisher] = {}
-        self._reported_cycles: set[tuple[int, str]] = set()
+        self._reported_cycles = RecentDict[tuple[int, str], None]()
         self._backoff = OverBudgetBackoff()
 
     def send(self, leader: QueueLeader, backlog: VhostBacklog) -> None:
@@ -188,7 +189,7 @@ class DeadLettering:
     def _report_cycle(self, info: QueueInfo, dead_letter: DeadLetter) -> None:
         cycle = (info.group, dead_letter.deaths[0][1])
         if cycle not in self._reported_cycles:
-            self._reported_cycles.add(cycle)
+            self._reported_cycles[cycle] = None
             path = " from ".join(f"'{queue}' ({reason})" for queue, reason in dead_letter.deaths[:10])
             _log.warning(
                 "dropping dead letters in vhost %s because of a dead-letter cycle: %s", info.vhost, path
@@ -217,13 +218,13 @@ class DeadLetterPublisher:
         )
         self.unstored = Forwarder[None](lambda _: None, lambda _: None, frees_space=True)
         """Forwards the dead letters of rejected publishes. The queue does not store them, so there is no retry."""
-        self._reported_reasons: set[str] = set()
+        self._reported_reasons = RecentDict[str, None]()
         self._mark = mark
         self._guard = guard
 
     def report_once(self, reason: str) -> None:
         if reason not in self._reported_reasons:
-            self._reported_reasons.add(reason)
+            self._reported_reasons[reason] = None
             _log.warning(
                 "cannot route a dead letter of %s; stored messages stay in the queue: %s", self._queue, reason
             )
