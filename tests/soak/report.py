@@ -33,15 +33,17 @@ class Report:
         self.end: dict[str, Any] | None = records[-1].get("end")
         self.duration_s: float = max(1, records[-1]["at_s"])
         self.faults = [(record["at_s"], record["fault"][0]) for record in records if "fault" in record]
-        # A helper process that a service starts for a moment is not part of the first sample.
+        # This omits the helper processes that a service starts for a moment.
+        seen = Counter(key for sample in samples for key in sample["values"])
+        keys = sorted(key for key, count in seen.items() if count > len(samples) / 10)
         self.restarted = {
             name
-            for name, pid in samples[0]["pids"].items()
-            if any(sample["pids"].get(name) != pid for sample in samples)
+            for name in (key.removeprefix("memory/") for key in keys if key.startswith("memory/"))
+            if len({sample["pids"][name] for sample in samples if name in sample["pids"]}) > 1
         }
         self.series: dict[str, dict[str, list[tuple[float, float]]]] = defaultdict(dict)
         """The points by metric and subject."""
-        for key in sorted(samples[0]["values"]):
+        for key in keys:
             metric, subject = key.split("/")
             points = [
                 (sample["at_s"], sample["values"][key]) for sample in samples if key in sample["values"]

@@ -82,9 +82,6 @@ class Soak:
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self.mqtt_port = free_base_port(3)
-        for name in ("primary", "standby"):
-            if (directory / name).exists():
-                raise SystemExit(f"{directory / name} exists. Delete it, or pass another --output.")
         self.stack = stack = Stack(
             directory / "primary", (*MANAGE, "run"), PYTHONPATH=str(SOURCE), MQ_MQTT_PORT=str(self.mqtt_port)
         )
@@ -168,6 +165,9 @@ class Soak:
 
 def run(duration_s: float, data_file: Path) -> None:
     """Run the soak test. ``data_file`` gets one JSON object per line, and the last one has the key ``end``."""
+    for home in (data_file.with_name("primary"), data_file.with_name("standby")):
+        if home.exists():
+            raise SystemExit(f"{home} exists. Delete it, or pass another --output.")
     with ExitStack() as cleanup:
         output = cleanup.enter_context(data_file.open("w", encoding="utf-8", buffering=1))
         soak = Soak(data_file.parent, cleanup)

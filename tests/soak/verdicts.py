@@ -17,6 +17,8 @@ MIN_DURATION_S: Final = 16 * 60
 MIN_SAMPLES_PER_QUARTER: Final = 10
 MAX_LOG_SEGMENTS: Final = 6
 """The active and the preallocated segment, two that wait for snapshots, one of history, and one being compacted."""
+MAX_ACCELERATION: Final = 1.25
+"""The factor by which the growth of data that is still retained may rise from one quarter to the next."""
 DAY_S: Final = 86_400
 
 Points = Sequence[tuple[float, float]]
@@ -75,8 +77,10 @@ def judge(rule: Rule, points: Points, duration_s: float) -> Outcome:
     if rule.bound is not None:
         return Outcome.WITHIN_BOUND
     second, third, fourth = medians
+    if rule.retention_s > duration_s / 4:
+        # Growth below the tolerance is no plateau here, because nothing has been deleted yet.
+        is_accelerating = fourth - third > MAX_ACCELERATION * (third - second) + rule.tolerance
+        return Outcome.GROWS if is_accelerating else Outcome.FILLING
     # A constant leak above the tolerance adds more than half of it in the last quarter, but a single step does not.
-    if fourth - second <= rule.tolerance or fourth - third <= rule.tolerance / 4:
-        return Outcome.LEVEL
-    is_accelerating = fourth - third > 1.25 * (third - second) + rule.tolerance
-    return Outcome.FILLING if rule.retention_s > duration_s / 4 and not is_accelerating else Outcome.GROWS
+    is_level = fourth - second <= rule.tolerance or fourth - third <= rule.tolerance / 4
+    return Outcome.LEVEL if is_level else Outcome.GROWS

@@ -42,6 +42,7 @@ END = {
         pytest.param("raft log", lambda s: 200, RUN_S, Outcome.WITHIN_BOUND, id="reclaimed"),
         pytest.param("raft log", lambda s: s / 2, RUN_S, Outcome.EXCEEDS_BOUND, id="never reclaimed"),
         pytest.param("archive", lambda s: s / 10, RUN_S, Outcome.FILLING, id="before retention"),
+        pytest.param("database", lambda s: s / 1e4, RUN_S, Outcome.FILLING, id="slowly before retention"),
         pytest.param("archive", lambda s: s * s / 1e4, RUN_S, Outcome.GROWS, id="quadratic"),
         pytest.param("archive", lambda s: s / 10, 5 * DAY_S, Outcome.GROWS, id="after retention"),
     ],
