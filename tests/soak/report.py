@@ -117,6 +117,7 @@ class Report:
         return "\n".join(lines)
 
     def _draw(self, metrics: tuple[str, ...], path: Path) -> None:
+        metrics = tuple(metric for metric in metrics if self.series[metric])
         figure = Figure(figsize=(9, 2.8 * len(metrics)), layout="constrained")
         for axes, metric in zip(figure.subplots(len(metrics), sharex=True), metrics, strict=True):
             for number, (subject, points) in enumerate(self.series[metric].items()):

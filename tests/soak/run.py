@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -38,6 +39,7 @@ KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
 """A restart hides a leak, so all other processes must live for the entire run."""
 HISTORY_RETENTION_MS: Final = 60_000
 VERIFIED_QUEUE: Final = "soak.verified"
+SEGMENT_FILE_PATTERN: Final = re.compile(r"/log/\d+\.")
 SOURCE: Final = builds.SOURCES[COMPILED]
 MANAGE: Final = (sys.executable, str(SOURCE / "manage.py"))
 
@@ -57,10 +59,17 @@ def _measure_process(pid: int) -> dict[str, float]:
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     # Mapped files are omitted, because the kernel can drop them. A zombie has no memory fields.
     memory_kb = sum(int(status.get(field, "0").split()[0]) for field in ("RssAnon", "VmSwap"))
+    targets = []
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # It was closed after it was listed.
+            targets.append(str(descriptor.readlink()))
+    # A node caches these, and their number rises and falls too slowly to level off in one run.
+    segment_files = sum(SEGMENT_FILE_PATTERN.search(target) is not None for target in targets)
     return {
         "memory": memory_kb * 1024 / 1e6,
-        "descriptors": len(list(Path(f"/proc/{pid}/fd").iterdir())),
+        "descriptors": len(targets) - segment_files,
         "threads": int(status["Threads"]),
+        **({"segment files": segment_files} if segment_files else {}),
     }
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from brokers.embedded.engine.log_files import MAX_ROTATED_FILES
 from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.embedded.engine.storage.deleted_files import MAX_DELETED_FILES
 from brokers.embedded.supervisor.logs import MAX_FILE_BYTES
 
 MIN_DURATION_S: Final = 16 * 60
@@ -17,6 +18,8 @@ MIN_DURATION_S: Final = 16 * 60
 MIN_SAMPLES_PER_QUARTER: Final = 10
 MAX_LOG_SEGMENTS: Final = 6
 """The active and the preallocated segment, two that wait for snapshots, one of history, and one being compacted."""
+MAX_SEGMENT_FILES: Final = 2 * (LogSettings().open_segments + 1) + MAX_DELETED_FILES
+"""Two files for each cached segment and the active one, and the deleted files that are freed gradually."""
 MAX_ACCELERATION: Final = 1.25
 """The factor by which the growth of data that is still retained may rise from one quarter to the next."""
 DAY_S: Final = 86_400
@@ -54,6 +57,7 @@ RULES: Final = {
     "descriptors": Rule("File descriptors", tolerance=3),
     "threads": Rule("Threads", tolerance=1),
     "raft log": Rule("Raft log (MB)", bound=MAX_LOG_SEGMENTS * LogSettings().segment_bytes / 1e6),
+    "segment files": Rule("Open files of the Raft log", bound=MAX_SEGMENT_FILES),
     "text log": Rule("Text logs of one process (MB)", bound=(MAX_ROTATED_FILES + 1) * MAX_FILE_BYTES / 1e6),
     "archive": Rule("Archive (MB)", tolerance=2.0, retention_s=DAY_S),
     "database": Rule("Database (MB)", tolerance=2.0, retention_s=365 * DAY_S),
