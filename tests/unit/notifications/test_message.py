@@ -105,7 +105,7 @@ def compose_for_queue(rule: str, **diagnosis: object) -> str:
 def test_commands_name_the_node_of_the_alert() -> None:
     item = make_payload()
     item["alert"]["subject"]["name"] = "node7"
-    assert "$MQ_HOME/cluster/node7/node.pid" in message.compose(KEY, [item], "en").text
+    assert "$MQ_HOME/logs/node7.log" in message.compose(KEY, [item], "en").text
 
 
 @pytest.mark.parametrize(
