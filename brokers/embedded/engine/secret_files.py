@@ -6,7 +6,7 @@ Every entry point calls ``apply`` once, and all other code reads only the plain 
 from __future__ import annotations
 
 import os
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import Final
 
@@ -19,13 +19,18 @@ SECRET_VARIABLES: Final = tuple(
 MAX_SECRET_BYTES: Final = 16 << 10
 
 
+def find_files(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
+    """Return the file that each ``NAME_FILE`` in ``environment`` names, by ``NAME``."""
+    return {name: Path(path) for name in SECRET_VARIABLES if (path := environment.get(f"{name}_FILE"))}
+
+
 def apply(environment: MutableMapping[str, str] = os.environ) -> dict[str, Path]:
     """Replace each ``NAME_FILE`` in ``environment`` with ``NAME``, and return the files by ``NAME``.
 
     Child processes therefore inherit only one form, and a supervisor that withholds ``NAME`` from a process
     withholds the path too. Raises ``ConfigError`` and changes nothing if a file cannot be used.
     """
-    files = {name: Path(path) for name in SECRET_VARIABLES if (path := environment.get(f"{name}_FILE"))}
+    files = find_files(environment)
     for name in files:
         if environment.get(name):
             raise ConfigError(f"both {name} and {name}_FILE are set; unset one of them")

@@ -141,7 +141,7 @@ def _find_secrets(home: Path, add: Write) -> None:
             add(url[1])
             add(unquote(url[1]))
     files = [str(home / "admin-password"), str(home / "secret-key"), env.MQ_JOIN_SECRET_FILE]
-    files += [os.environ.get(f"{name}_FILE", "") for name in secret_files.SECRET_VARIABLES]
+    files += map(str, secret_files.find_files().values())
     errors = []
     for path in filter(os.path.isfile, files):
         try:

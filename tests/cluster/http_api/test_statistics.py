@@ -14,6 +14,7 @@ import pika
 
 from brokers.embedded.engine.management.client_details import BATCH_SIZE
 from brokers.embedded.http_api.gateway import Gateway
+from brokers.embedded.http_api.queue_documents import queue_document
 from tests.cluster.clients import channel_on, connect, wait_until_closed
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.management_api import management_api
@@ -211,7 +212,9 @@ def test_health_checks_fail_as_the_cluster_degrades(api: httpx.Client, cluster: 
     cluster.kill("node2")
     for check in ("virtual-hosts", "metadata-store/initialized/with-data", f"{LEADERLESS}/all-vhosts"):
         wait_for_failure(cluster, api, check)
-    assert get(api, "queues/%2F/orders")["state"] == "minority"
+    # The HTTP API refuses logins from the end of the node's lease, which may have passed by now.
+    row = cluster.control.call("queue", {"name": "orders"}, node="node1")
+    assert queue_document(row, None)["state"] == "minority"
 
 
 def test_health_checks_report_alarms_limits_and_certificates(
