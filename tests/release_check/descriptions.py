@@ -54,7 +54,7 @@ DESCRIPTIONS: Final = {
     "seeds-differential": "Random AMQP programs give the same results on this broker and on RabbitMQ",
     "seeds-http": "Mutated requests to the management API and the REST API",
 }
-"""What each part checks, by its name without the number of a shard."""
+"""The description of each part, by its name without the shard number."""
 
 
 def strip_shard(part_name: str) -> str:

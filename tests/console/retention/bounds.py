@@ -1,4 +1,4 @@
-"""What bounds each table of the console's database. A new model must be added here and to docs/retention.md."""
+"""The size limit of each table in the console's database. Add a new model here and to docs/retention.md."""
 
 from __future__ import annotations
 

@@ -179,7 +179,7 @@ class Queues:
             monotonic, lambda proxy: self._vhost_of(proxy.group)
         )
         self.has_held_deliveries = False
-        """True if that list has an item. Every turn reads this."""
+        """True if ``_proxies_with_held_deliveries`` is not empty. It saves a call in every turn."""
         self._proxies_awaiting_admission: list[QueueProxy] = []
         self._dirty_replicas: WorkList[QueueReplica] = WorkList(
             monotonic, lambda replica: self._vhost_of(replica.group)
