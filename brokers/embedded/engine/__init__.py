@@ -9,7 +9,7 @@ The glossary in ``docs/architecture.md`` defines terms such as group, position, 
 
 from pathlib import Path
 
-RELEASE = "0.9.0"
+RELEASE = "1.0.0rc1"
 """The release's version number, which is defined only here. The package build reads it too."""
 
 
