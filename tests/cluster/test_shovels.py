@@ -87,13 +87,70 @@ def test_copy_of_a_stream_outlives_its_shovel_but_not_its_destination(shovel: Sh
         source.publish(numbers)
         shovel.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})
         assert destination.take(len(numbers)) == list(numbers)
-        until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "it is saved")
+        wait_until_saved(shovel)
         shovel.delete()
     with destination.channel() as channel:
         channel.queue_delete(destination.name)
     shovel.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})
     until(lambda: shovel.wait_for("running").is_caught_up, "the shovel has caught up")
     assert destination.take() == list(range(5))
+
+
+def wait_until_saved(shovel: Shovel) -> None:
+    until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "the offset is saved")
+
+
+@pytest.mark.parametrize("offset", ["first", "next"])
+def test_two_streams_into_one_queue_keep_their_offsets(shovel: Shovel, cluster: Cluster, offset: str) -> None:
+    shovel.destination.declare()
+    with closing(Shovel(cluster, Queue(shovel.source.port, is_local=True), shovel.destination)) as other:
+        for number, link in enumerate((shovel, other)):
+            link.source.declare({"x-queue-type": "stream"})
+            link.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": offset})
+            link.wait_for("running")
+            link.source.publish([number])
+            wait_until_saved(link)
+        shovel.pause()
+        shovel.source.publish([2, 3])
+        shovel.pause(False)
+        assert shovel.destination.take(4) == [0, 1, 2, 3]
+
+
+def test_limited_copy_of_a_stream_inherits_no_progress(shovel: Shovel) -> None:
+    shovel.source.declare({"x-queue-type": "stream"})
+    shovel.destination.declare()
+    for number in range(2):
+        shovel.source.publish([number])
+        first = {"x-stream-offset": "first"}
+        shovel.define(dest_keep_route=True, src_consumer_args=first, src_delete_after="queue-length")
+        until(lambda: not shovel.exists(), "the shovel has deleted itself")
+        assert shovel.destination.take() == list(range(number + 1))
+
+
+def test_copy_of_a_stream_continues_after_a_switchover(
+    shovel: Shovel, make_cluster: Callable[..., Cluster]
+) -> None:
+    primary, standby = (make_cluster(1).start() for _ in range(2))
+    earlier, destination = (Queue(primary.node("node1").amqp, is_local=True) for _ in range(2))
+    earlier.declare()  # The destination then has another Raft group on the standby.
+    with earlier.channel() as channel:
+        channel.queue_delete(earlier.name)
+    copy = Shovel(primary, Queue(shovel.source.port), destination)
+    copy.source.declare({"x-queue-type": "stream"})
+    destination.declare()
+    copy.define(dest_keep_route=True, src_consumer_args={"x-stream-offset": "first"})
+    copy.source.publish(range(3))
+    assert destination.take(3) == [0, 1, 2]
+    wait_until_saved(copy)
+    copy.pause()
+    follow(primary, standby)
+    wait_for_round(standby)
+    copy.source.publish([3, 4])
+    primary.control.send(api.StandbySwitchover(status(primary).epoch))
+    until(lambda: status(standby).role == "primary", "the standby is the primary")
+    copy.host, destination.port = standby, standby.node("node1").amqp
+    copy.pause(False)
+    assert destination.take(2) == [3, 4]
 
 
 def test_no_publish_overtakes_a_rejected_one(shovel: Shovel) -> None:

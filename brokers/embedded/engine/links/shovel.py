@@ -37,6 +37,7 @@ from brokers.embedded.engine.core.metadata.parameters import (
     SHOVEL,
     Parameter,
     default_vhost,
+    has_same_source,
     stream_copy_key,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
@@ -97,8 +98,8 @@ class Shovel(Link):
     - ``counted``: checksums of the counted messages whose acknowledgement may not have reached the source.
     - ``queue``, ``binding``: the shovel's own queue for ``src-exchange``, and its exchange and routing key.
 
-    If a stream is copied with ``dest-keep-route``, the checkpoint belongs to the destination queue, whose Raft
-    group is ``group``. A later shovel between the same two queues therefore continues the copy.
+    If a whole stream is copied with ``dest-keep-route``, the checkpoint belongs to the destination queue. A later
+    shovel between the same two queues continues the copy. Without that checkpoint, a copy can only repeat messages.
     """
 
     def __init__(self, host: LinkHost, spec: LinkSpec) -> None:
@@ -120,10 +121,9 @@ class Shovel(Link):
         """By destination of ``x-delay`` messages: True for a delayed exchange of RabbitMQ, None if unknown."""
         self._idle_polls = 0
         self._copy_vhost = spec.destination_uris[0].vhost or default_vhost(SHOVEL, self.vhost)
-        is_copy = spec.direct_queue and OFFSET_ARGUMENT in self._shovel.src_consumer_args
-        self._copy_key = stream_copy_key(spec.direct_queue or "") if is_copy else ""
-        self._copy_group: int | None = None
-        """The Raft group of the destination to which the checkpoint of a copy refers."""
+        self._copy_queue = self._shovel.direct_queue if self._shovel.reads_whole_stream else None
+        self._copy_group = 0
+        """The Raft group of the destination to which the checkpoint of a copy refers. It differs between sites."""
 
     async def prepare_destination(self, destination: Client) -> None:
         shovel = self._shovel
@@ -161,8 +161,8 @@ class Shovel(Link):
         self._is_checkpointed = self._is_stream or shovel.src_delete_after != "never"
         if "is_imported" in self.checkpoint and not (source.is_mqconsole or self._is_stream):
             await self._refuse_source_in_use(source)
-        if self._copy_key:
-            self._load_copy_checkpoint()
+        if self._copy_queue:
+            self._load_copy_checkpoint(self._copy_queue)
         await self._resume_from_checkpoint(source)
         self._idle_polls = 0
         self._expected_offset = self.checkpoint.get("offset", 0)
@@ -191,31 +191,32 @@ class Shovel(Link):
                 "stop it there, or make sure that the queue is meant to be shared"
             )
 
-    def _find_copy_group(self) -> int:
-        return self.host.metadata.state.queue(self._copy_vhost, self.spec.direct_queue or "").group
+    def _describe_source(self) -> dict[str, Any]:
+        identity = [self._queue, self._shovel.src_consumer_args.get(OFFSET_ARGUMENT), self._is_stream]
+        return {"source": identity, "uris": [uri.redacted for uri in self.spec.source_uris]}
 
-    def _load_copy_checkpoint(self) -> None:
-        self._copy_group = self._find_copy_group()
-        checkpoints = self.host.metadata.state.vhost(self._copy_vhost).link_checkpoints
-        saved = checkpoints.get(self._copy_key, {})
-        # A checkpoint that was in flight when the queue was deleted must not apply to its successor.
-        self.checkpoint = saved if saved.get("group") == self._copy_group else {}
-
-    def _check_copy_destination(self) -> None:
-        if self._copy_key and self._copy_group != self._find_copy_group():
-            raise LinkError("the destination was recreated, so the stream is copied again")
+    def _load_copy_checkpoint(self, queue: str) -> None:
+        state, source = self.host.metadata.state, self._describe_source()
+        self._copy_group = state.queue(self._copy_vhost, queue).group
+        saved = state.vhost(self._copy_vhost).link_checkpoints.get(stream_copy_key(queue), {})
+        self.checkpoint = next(
+            (copy for copy in saved.get("copies", ()) if has_same_source(copy, source)), {}
+        )
 
     async def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        self._check_copy_destination()
-        if not self._copy_key:
+        if not self._copy_queue:
             await super().save_checkpoint(checkpoint)
-        elif (checkpoint := checkpoint | {"group": self._copy_group}) != self.checkpoint:
+        elif checkpoint != self.checkpoint:
             # No claim is needed: the checkpoint of a replaced shovel is older, which only repeats messages.
-            await self.host.commit(commands.SetLinkCheckpoint(self._copy_vhost, self._copy_key, checkpoint))
+            await self.host.commit(
+                commands.SetStreamCopy(self._copy_vhost, self._copy_queue, self._copy_group, checkpoint)
+            )
             self.checkpoint = checkpoint
 
     def on_source_polled(self) -> None:
-        self._check_copy_destination()
+        state = self.host.metadata.state
+        if self._copy_queue and state.queue(self._copy_vhost, self._copy_queue).group != self._copy_group:
+            raise LinkError("the destination was recreated, so the stream is copied again")
         is_idle = self._is_stream and self.consumer_tag is not None and not self.forwarder.unacked
         self._idle_polls = self._idle_polls + 1 if is_idle else 0
 
@@ -261,14 +262,13 @@ class Shovel(Link):
         shovel, saved, limit = self._shovel, self.checkpoint, self._shovel.src_delete_after
         progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
         if self._is_checkpointed:
-            identity = [self._queue, shovel.src_consumer_args.get(OFFSET_ARGUMENT), self._is_stream]
-            uris = [uri.redacted for uri in self.spec.source_uris]
-            if "is_restored" in saved and self._is_stream and isinstance(identity[1], str | None):
+            origin, start = self._describe_source(), shovel.src_consumer_args.get(OFFSET_ARGUMENT)
+            if "is_restored" in saved and self._is_stream and isinstance(start, str | None):
                 progress["since"] = 0  # A start that is relative to the present would skip messages.
-            if saved.get("source") == identity and set(uris) & set(saved["uris"]):
+            if has_same_source(saved, origin):
                 kept = saved.keys() if saved["limit"] == limit else saved.keys() & _STREAM_KEYS
                 progress |= {key: saved[key] for key in kept}
-            progress |= {"source": identity, "uris": uris, "limit": limit}
+            progress |= origin | {"limit": limit}
             if limit == "queue-length" and "remaining" not in progress:
                 progress["remaining"] = (await source.inspect_queue(self._queue, is_exact=True)).message_count
             elif isinstance(limit, int):

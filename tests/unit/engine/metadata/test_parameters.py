@@ -32,7 +32,7 @@ from brokers.embedded.engine.management.definitions import export
 from brokers.embedded.engine.management.dry_run import DryRun
 from brokers.embedded.engine.node.listeners.event_headers import change_events
 from tests.unit.engine.metadata.support import HASH, bootstrap
-from tests.unit.engine.metadata.test_site import apply, new_site, synchronize
+from tests.unit.engine.metadata.test_site import add_queue, apply, new_site, synchronize
 
 REMOTE = "amqps://app:hunter2@east/%2F?heartbeat=5&password=hunter2&token=hunter2"
 VALUE = {"src-uri": [REMOTE], "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
@@ -47,6 +47,20 @@ def site() -> Metadata:
 def store(site: Metadata, value: object, author: Author | None = ANN, component: str = SHOVEL) -> Parameter:
     apply(site, commands.SetParameter(admit_parameter(site.state, "/", component, "link", value, author)))
     return site.state.vhost("/").parameters[component, "link"]
+
+
+def test_progress_of_a_stream_copy_does_not_apply_to_a_recreated_queue(site: Metadata) -> None:
+    def declare() -> int:
+        apply(site, add_queue("/", "copy"))
+        return site.state.queue("/", "copy").group
+
+    progress = commands.SetStreamCopy("/", "copy", declare(), {"source": ["events"], "uris": ["amqp://"]})
+    apply(site, progress)
+    assert site.state.vhost("/").link_checkpoints
+    apply(site, commands.DeleteQueue("/", "copy"))
+    declare()
+    assert "recreated" in str(site.apply(commands.Proposal(progress)).error)
+    assert not site.state.vhost("/").link_checkpoints
 
 
 def test_only_an_administrator_of_an_upgraded_cluster_can_keep_routes(site: Metadata) -> None:

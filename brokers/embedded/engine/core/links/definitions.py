@@ -104,6 +104,11 @@ class ShovelDefinition(_Definition, frozen=True, kw_only=True):
         return self.dest_queue if self.dest_keep_route and self.dest_exchange is None else None
 
     @property
+    def reads_whole_stream(self) -> bool:
+        is_from_first = self.src_consumer_args.get("x-stream-offset") == "first"
+        return is_from_first and self.src_queue is not None and self.src_delete_after == "never"
+
+    @property
     def src_uris(self) -> list[AmqpUri]:
         return parse_uris(self.src_uri, self.src_protocol)
 

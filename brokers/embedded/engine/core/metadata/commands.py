@@ -303,6 +303,17 @@ class SetLinkCheckpoint(DefinitionCommand, frozen=True, tag="set_link_checkpoint
     """If set, the command is rejected (406) if the link has another holder."""
 
 
+class SetStreamCopy(Command, frozen=True, tag="set_stream_copy"):
+    """Stores the checkpoint of a shovel that copies a stream with its destination, ``queue``."""
+
+    SINCE_FORMAT: ClassVar[int] = 17
+    vhost: str
+    queue: str
+    group: int
+    """The queue's Raft group. A checkpoint that is in flight when it is deleted must not apply to its successor."""
+    checkpoint: Mapping[str, Any]
+
+
 # Exchanges, bindings and queues
 
 

@@ -41,8 +41,14 @@ Parameters = Mapping[tuple[str, str], Parameter]
 
 
 def stream_copy_key(queue: str) -> str:
-    """Return the key of the checkpoint that records how much of a stream was copied into ``queue``."""
+    """Return the key of the checkpoint whose list ``copies`` has the progress of each stream into ``queue``."""
     return f"stream-copy:{queue}"
+
+
+def has_same_source(checkpoint: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Return whether two checkpoints of shovels have the same ``source``, and one of their ``uris`` in common."""
+    has_common_uri = not set(checkpoint.get("uris", ())).isdisjoint(other.get("uris", ()))
+    return has_common_uri and checkpoint.get("source") == other.get("source")
 
 
 def default_vhost(component: str, vhost: str) -> str:

@@ -9,13 +9,21 @@ from brokers.embedded.engine.core.links.definitions import find_local_vhosts
 from brokers.embedded.engine.core.messages.table_values import is_same_json
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.events import Applied, Event, ParametersChanged
-from brokers.embedded.engine.core.metadata.parameters import NO_OWNER, SHOVEL, Parameter
+from brokers.embedded.engine.core.metadata.parameters import (
+    NO_OWNER,
+    SHOVEL,
+    Parameter,
+    has_same_source,
+    stream_copy_key,
+)
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import Permission
 from brokers.embedded.engine.core.metadata.topology_size import check_growth, measure_parameter
 
 MAX_PARAMETERS = 2000
 """Maximum runtime parameters per cluster. Every node examines all of them to find its links."""
+MAX_STREAM_COPIES = 100
+"""Maximum streams whose progress a queue retains. The one that was saved longest ago is forgotten."""
 
 
 def set_parameter(state: MetadataState, command: commands.SetParameter) -> Applied:
@@ -79,6 +87,17 @@ def set_link_checkpoint(state: MetadataState, command: commands.SetLinkCheckpoin
         vhost.link_checkpoints.pop(link, None)
     state.checkpoint_count += 1
     return None, []
+
+
+def set_stream_copy(state: MetadataState, command: commands.SetStreamCopy) -> Applied:
+    """Replace the progress of one stream into a queue. Rejected if it was deleted (404) or recreated (406)."""
+    if state.queue(command.vhost, command.queue).group != command.group:
+        raise errors.precondition_failed("the destination was recreated, so the stream is copied again")
+    key, checkpoint = stream_copy_key(command.queue), dict(command.checkpoint)
+    saved = state.vhost(command.vhost).link_checkpoints.get(key, {}).get("copies", ())
+    copies = [*(copy for copy in saved if not has_same_source(copy, checkpoint)), checkpoint]
+    replacement = commands.SetLinkCheckpoint(command.vhost, key, {"copies": copies[-MAX_STREAM_COPIES:]})
+    return set_link_checkpoint(state, replacement)
 
 
 def disown_parameters(state: MetadataState, user: str) -> list[Event]:
