@@ -477,3 +477,38 @@ def test_discovery_that_would_form_separate_clusters_is_an_error(
     (error,) = load(tmp_path, text, name).errors
     assert expected in error
     assert load(tmp_path, text, name, MQ_PEERS="a,b,c").errors == []
+
+
+@pytest.mark.parametrize(
+    ("text", "environment"),
+    [
+        ("distribution.listener.interface = 127.0.0.1", {}),
+        ("", {"ERL_EPMD_ADDRESS": "127.0.0.1"}),
+        ("", {"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-proto_dist inet6_tls"}),
+        ("", {"RABBITMQ_SERVER_ERL_ARGS": "-kernel a 1 -kernel inet_dist_use_interface {127,0,0,1}"}),
+    ],
+)
+def test_restricted_cookie_does_not_open_a_node(
+    tmp_path: Path, text: str, environment: dict[str, str]
+) -> None:
+    environment = {**environment, "MQ_CONTAINER": "yes", "RABBITMQ_ERLANG_COOKIE": "secret"}
+    assert values(load(tmp_path, text, **environment))["ACCEPT_COOKIE"] == "no"
+
+    text += "".join(
+        f"\ncluster_formation.classic_config.nodes.{number} = rabbit@mq{number}" for number in (1, 2)
+    )
+    (error,) = load(tmp_path, text, **environment).errors
+    assert "MQ_ACCEPT_COOKIE=yes" in error
+    assert "ACCEPT_COOKIE" not in values(load(tmp_path, text, **environment, MQ_ACCEPT_COOKIE="yes"))
+
+    write(tmp_path, {"cluster/cluster.json": "{}"})
+    upgraded = load(tmp_path, text, **environment)
+    assert "ACCEPT_COOKIE" not in values(upgraded)
+    assert any("full access" in warning for warning in upgraded.warnings)
+
+
+def test_distribution_on_all_addresses_does_not_restrict_the_cookie(tmp_path: Path) -> None:
+    environment = {"MQ_CONTAINER": "yes", "RABBITMQ_SERVER_ERL_ARGS": "-proto_dist inet6_tcp -setcookie c"}
+    assert "ACCEPT_COOKIE" not in values(
+        load(tmp_path, "distribution.listener.interface = ::", **environment)
+    )

@@ -16,6 +16,7 @@ from typing import Final
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS, TRUST_STORE_PLUGIN
 from brokers.embedded.engine.rabbitmq_conf import image_defaults
+from brokers.embedded.engine.rabbitmq_conf.formation import protect_cookie
 from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, existing_path
 from brokers.embedded.engine.rabbitmq_conf.sources import Sources, read_sources
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
@@ -70,8 +71,13 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
         # The port requires no authentication, so it must stay closed where RabbitMQ would not open it.
         origin = Entry("enabled_plugins", "", str(sources.plugins_file), home)
         configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
+    derived = {name: setting.value for name, setting in configuration.settings.items()}
+    try:
+        if restriction := protect_cookie(context, derived, home):
+            configuration.settings["MQ_ACCEPT_COOKIE"] = Setting("no", (restriction,))
+    except ConfigError as error:
+        configuration.errors.append(str(error))
     if env.MQ_CONTAINER:
-        derived = {name: setting.value for name, setting in configuration.settings.items()}
         for name, value in image_defaults.default_variables(env, derived, home).items():
             configuration.settings[name] = Setting(value, (Entry(name, value, image_defaults.ORIGIN, home),))
     supported = set(context.find(*(key for rule in RULES for key in rule.keys)))

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.engine.config import ConfigError
+from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.core.formation import STATEFUL_SET_POD
 from brokers.embedded.engine.hosts import is_own_host
-from brokers.embedded.engine.rabbitmq_conf import syntax
+from brokers.embedded.engine.rabbitmq_conf import erlang_arguments, syntax
 from brokers.embedded.engine.rabbitmq_conf.rules import Context, Rule, convert, enabled_names, join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
 
@@ -24,6 +25,8 @@ _LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1")
 _KUBERNETES_KEYS: Final = tuple(
     f"cluster_formation.k8s.{name}" for name in ("hostname_suffix", "service_name", "address_type", "host")
 )
+_ALL_INTERFACES: Final = ("0.0.0.0", "::")  # noqa: S104  Compared, not bound.
+_RESTRICTING_ARGUMENT: Final = re.compile(r"inet_dist_use_interface|-proto_dist\s+\S*tls")
 
 
 def _backend(context: Context) -> str:
@@ -138,6 +141,40 @@ def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
         return None
     cookie = Path(home, ".erlang.cookie")
     return str(cookie) if os.path.isfile(cookie) else None
+
+
+def _find_distribution_restrictions(context: Context) -> Iterator[Entry]:
+    """Yield the settings with which RabbitMQ limits who can use the Erlang cookie."""
+    entries = context.find("distribution.listener.interface", "kernel.inet_dist_use_interface*")
+    yield from (entry for entry in entries if entry.value not in _ALL_INTERFACES)
+    for variable in erlang_arguments.VARIABLES:
+        if argument := _RESTRICTING_ARGUMENT.search(context.env.values.get(variable, "")):
+            yield Entry(argument[0], "", variable, Path())
+    if (address := context.env.values.get("ERL_EPMD_ADDRESS")) and address not in _ALL_INTERFACES:
+        yield Entry("ERL_EPMD_ADDRESS", address, "environment", Path())
+
+
+def protect_cookie(context: Context, derived: Mapping[str, str], home: Path) -> Entry | None:
+    """Return the setting because of which the Erlang cookie must not open this node, if there is one.
+
+    Such a setting is not enforced here, and the cookie behind it may be public. A new node that needs the cookie
+    for its peers raises ``ConfigError``. An existing one gets a warning, so that an upgrade does not stop it.
+    """
+    env = context.env
+    if env.MQ_ACCEPT_COOKIE or env.MQ_JOIN_SECRET_FILE or not read_cookie(env):
+        return None
+    if (entry := next(_find_distribution_restrictions(context), None)) is None:
+        return None
+    problem = "is not enforced, so the Erlang cookie alone would give full access"
+    if env.MQ_PEERS or "MQ_PEERS" in derived:
+        remedy = "Use a random cookie, restrict the port with MQ_CLUSTER_LISTEN, and set MQ_ACCEPT_COOKIE=yes"
+        if not ClusterConfig.path(home).exists():
+            raise ConfigError(f"{entry} {problem}. {remedy}")
+        context.warn(entry, f"{problem}. {remedy}")
+    elif env.MQ_CONTAINER and env.MQ_ACCEPT_COOKIE is None:
+        context.warn(entry, f"{problem}. The cookie is ignored until you set MQ_ACCEPT_COOKIE=yes")
+        return entry
+    return None
 
 
 FORMATION_RULES: Final = (
