@@ -122,7 +122,8 @@ async def import_definitions(
         except ControlError as error:
             if error.code not in (protocol.CONFLICT, protocol.NOT_FOUND, protocol.BAD_PARAMS):
                 raise
-            rejected.append((item.section, index, error.text))
+            note = await _deny_topics(state, call, item) if item.section == "topic_permissions" else ""
+            rejected.append((item.section, index, error.text + note))
         else:
             created[item.section] += 1
 
@@ -162,6 +163,22 @@ async def import_definitions(
         "rejected": rejected,
         "notices": list(takeover.describe()),
     }
+
+
+async def _deny_topics(
+    state: MetadataState, call: Callable[[str, Row], Awaitable[object]], item: Item
+) -> str:
+    """Replace a rejected topic permission, without which its user is unrestricted. Return a note for its error."""
+    user, vhost, exchange = (str(item[field]) for field in ("user", "vhost", "exchange"))
+    is_restricted = exchange in state.topic_permissions.get(user, {}).get(vhost, {})
+    if is_restricted or user not in state.users or vhost not in state.vhosts:
+        return ""
+    denial = {"user": user, "vhost": vhost, "exchange": exchange, "write": "^$", "read": "^$"}
+    try:
+        await call("set_topic_permissions", denial)
+    except ControlError as error:
+        return f"; the user can use all topics of this exchange, because denying them failed: {error.text}"
+    return "; the user is denied all topics of this exchange instead"
 
 
 def _method_calls(item: Item, *, is_restore: bool = False) -> Iterator[MethodCall]:

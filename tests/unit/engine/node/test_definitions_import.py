@@ -56,6 +56,18 @@ def test_flags_of_an_exchange_may_be_strings(run: Run) -> None:
     run(scenario)
 
 
+def test_rejected_topic_permission_does_not_leave_its_user_unrestricted(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        row = {"user": "anna", "vhost": "shop", "exchange": "amq.topic", "write": r"^(a)\1$", "read": ".*"}
+        result = await broker.call("import_definitions", definitions={**SHOP, "topic_permissions": [row]})
+        (conflict,) = result["conflicts"]
+        assert "denied all topics" in conflict
+        permission = broker.node.metadata.state.topic_permissions["anna"]["shop"]["amq.topic"]
+        assert (permission.write, permission.read) == ("^$", "^$")
+
+    run(scenario)
+
+
 SHOVEL = {"src-uri": "amqp://partner", "src-queue": "orders", "dest-uri": "amqp://", "dest-queue": "orders"}
 LINKS: dict[str, Any] = {
     "parameters": [
