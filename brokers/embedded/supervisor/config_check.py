@@ -31,6 +31,7 @@ from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
 _URL_PASSWORD: Final = re.compile(r"(://[^/:]*:).*(?=@)")
+_URL_QUERY: Final = re.compile(r"\?[^?=]*=.*")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
@@ -71,9 +72,9 @@ def _describe_settings(
     configurable = {rule.variable for rule in RULES}
     for name, variable in VARIABLES.items():
         if name != rabbitmq_conf.APPLIED and (value := env.text(name)):
-            # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password.
-            shown = MASK if variable.is_secret else _URL_PASSWORD.sub(rf"\1{MASK}", value)
-            yield name, shown, sources.get(name, "environment")
+            # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password or a token.
+            shown = _URL_QUERY.sub(f"?{MASK}", _URL_PASSWORD.sub(rf"\1{MASK}", value))
+            yield name, MASK if variable.is_secret else shown, sources.get(name, "environment")
         elif name in configurable and variable.default_text:
             yield name, variable.default_text, "default"
 

@@ -118,3 +118,12 @@ def test_a_hung_part_is_recorded_and_a_long_one_is_truncated(
 def test_masking_does_not_reveal_a_password_that_is_a_word_of_the_report(home: Path) -> None:
     os.environ["MQ_DEFAULT_PASSWORD"] = "mqconsole"
     assert "== Versions ==\nmqconsole " in report.build_report(home, 60).text
+
+
+def test_report_masks_secrets_in_invalid_settings(home: Path) -> None:
+    os.environ["MQ_OIDC_URL"] = "host/?key=canary"
+    assert "canary" not in report.build_report(home, 60).text
+    (home / "rabbitmq.conf").write_text("default_pass = ab$(canary)d")
+    text = report.build_report(home, 60).text
+    assert "is not set" in text
+    assert "canary" not in text

@@ -81,11 +81,11 @@ def interpolate(entry: Entry, entries: Mapping[str, Entry], environment: Mapping
         def look_up(reference: re.Match[str]) -> str:
             name = reference[1].strip()
             if name in parents:
-                raise ConfigError(f"{entry} refers to itself through $({name}); remove the cycle")
+                raise ConfigError(f"{entry} refers to itself through {reference[0]!r}; remove the cycle")
             if name in entries:
                 return expand(entries[name].value, (*parents, name))
             if name not in environment:
-                raise ConfigError(f"{entry} refers to $({name}), which is not set; set that variable")
+                raise ConfigError(f"{entry} refers to {reference[0]!r}, which is not set; set that variable")
             return environment[name]
 
         return _REFERENCE.sub(look_up, value)
