@@ -60,6 +60,8 @@ _UNDECODED: Final = DecodedBody("binary", None)
 _SCHEMA_CONTENT_TYPE: Final = re.compile("proto|avro", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(r"[A-Za-z0-9+/#]{16,}")
 _TRUNCATED_KEY: Final = re.compile(rf"[^,{{}} ][^,{{}}]{{{MAX_SHAPE_KEY_CHARS - 1},}}")
+_ENCODED_GROUP_NAME: Final = re.compile(r".:[0-9a-f]+")
+"""The name of a message group whose header is a table or an array. No rule can see the values in it."""
 _MATCH_ALL: Final = "exchange=*"
 """A search that matches every message. Adapters read backward and report unread messages only in a search."""
 
@@ -238,7 +240,8 @@ class Masker:
 
         def mask_name(group: MessageGroup) -> MessageGroup:
             name = mask.apply_to_text(group.name, is_truncated=len(group.name) >= MAX_NAME_CHARACTERS)
-            return replace(group, name=MASK if mask.hides_header(groups.header or "") else name)
+            is_hidden = mask.hides_header(groups.header or "") or _ENCODED_GROUP_NAME.fullmatch(group.name)
+            return replace(group, name=MASK if is_hidden else name)
 
         return replace(
             groups,

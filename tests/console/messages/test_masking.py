@@ -94,9 +94,16 @@ def test_the_placeholder_is_not_published(create_user: CreateUser) -> None:
     assert MASK in OPERATION_TYPES["publish"].plan(cluster, cluster.adapter(), params).refusal
 
 
-@pytest.mark.parametrize(("rule", "name"), [("header:user", MASK), ("pattern:email", f"to {MASK}")])
-def test_message_group_names_are_masked(rule: str, name: str) -> None:
-    adapter, groups = Mock(), (MessageGroup("to a@example.com", 1, 0, "ready", 0, 0),)
+@pytest.mark.parametrize(
+    ("rule", "original", "name"),
+    [
+        ("header:user", "to a@example.com", MASK),
+        ("pattern:email", "to a@example.com", f"to {MASK}"),
+        ("path:$.user.pin", "F:" + b"\0\0\0\x0d\3pinS\0\0\0\x041234".hex(), MASK),
+    ],
+)
+def test_message_group_names_are_masked(rule: str, original: str, name: str) -> None:
+    adapter, groups = Mock(), (MessageGroup(original, 1, 0, "ready", 0, 0),)
     adapter.traffic_control().message_groups.return_value = MessageGroups(
         "user", largest=groups, blocked=groups
     )
