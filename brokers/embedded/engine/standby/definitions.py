@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.metadata.replicated_definitions import (
     encode_definitions,
     is_checkpoint,
 )
-from brokers.embedded.engine.core.metadata.site import STAGING_PREFIX
+from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS, STAGING_PREFIX
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.management.confirmed_reads import iter_yielding
 from brokers.embedded.engine.standby.base import SiteComponent
@@ -61,7 +61,8 @@ class StandbyDefinitions(SiteComponent):
         lines = lines[separator + 1 :]
         self._lines = {line: None async for line in iter_yielding(lines) if not is_checkpoint(line)}
         self.checkpoints = frozenset([line async for line in iter_yielding(lines) if is_checkpoint(line)])
-        self.queues = {queue.group: queue for queue in queues}
+        # The primary must not reach the console's task queues, even if it is compromised.
+        self.queues = {queue.group: queue for queue in queues if queue.vhost not in LOCAL_VHOSTS}
         self.version, self.next_group = definitions["version"], definitions["next_group"]
 
     @property

@@ -10,7 +10,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from brokers.embedded.engine.control.site_rows import FIRST_SYNC, ReplicationProgress
-from brokers.embedded.engine.core.metadata import commands, site_pair
+from brokers.embedded.engine.core.metadata import codec, commands, site_pair
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.passwords import hash_password
 from brokers.embedded.engine.core.metadata.policies import Policy
@@ -79,6 +79,18 @@ def synchronize(standby: Metadata, primary: Metadata) -> None:
             changes.remove(line)
         replicate(standby, *changes.before_queues(), *changes.after_queues())
     assert set(encode_definitions(standby.state)) == set(encode_definitions(primary.state))
+
+
+def test_standby_ignores_definitions_of_its_console() -> None:
+    changes = DefinitionChanges(new_site(role="standby").state)
+    for command in (
+        commands.SetVhost("amq.console", "", ("token:forged",)),
+        commands.SetVhostLimits("amq.console", {"max-connections": 0}),
+        commands.Bind(Binding("amq.console", "amq.topic", ResourceKind.QUEUE, "tasks", "#")),
+        commands.SetUser("amq.console", "", ("administrator",)),
+    ):
+        changes.add(codec.encode(command))
+    assert [*changes.before_queues(), *changes.after_queues(), *changes.unknown] == []
 
 
 def test_standby_follows_additions_changes_and_removals() -> None:

@@ -17,6 +17,7 @@ from msgspec import Struct, structs
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.messages.table_values import Arguments, canonical_json, to_compact_json
 from brokers.embedded.engine.core.metadata import codec, commands, events
+from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_NAME
 from brokers.embedded.engine.core.metadata.policies import USER_LIMITS
@@ -160,7 +161,8 @@ class DefinitionChanges:
         """Record a definition that only the primary has."""
         try:
             command = codec.decode(line, commands.AnyDefinitionCommand)
-            self._additions[type(command)][describe_change(command)] = command
+            if not _is_local(command):  # Only a hostile primary sends such a definition.
+                self._additions[type(command)][describe_change(command)] = command
         except (ValueError, KeyError):
             self.unknown.add(json.loads(line)["op"])
 
@@ -195,6 +197,10 @@ class DefinitionChanges:
     def after_queues(self) -> Iterable[DefinitionCommand]:
         """Return the remaining commands. An auto-delete exchange gains its new bindings before it loses the old."""
         return chain(self._additions[commands.Bind].values(), *reversed(self._removals.values()))
+
+
+def _is_local(command: DefinitionCommand) -> bool:
+    return commands.get_vhost(command) in LOCAL_VHOSTS or getattr(command, "user", None) == CONSOLE_USER
 
 
 def _get_removal(command: DefinitionCommand) -> DefinitionCommand:
