@@ -47,7 +47,7 @@ from brokers.framework.operations.parameters import (
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
-from brokers.framework.operations.routing_access import forwards_messages
+from brokers.framework.operations.routing_access import forwards_messages, starts_federation
 from brokers.patterns.regex import PatternError, Regex
 from brokers.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
@@ -371,7 +371,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
     def extra_access(self, row: models.Cluster, params: SetPolicyParameters) -> Iterator[Access]:
         if forwards_messages(params.definition):
             yield READS_CLUSTER
-        if any(key.startswith("federation-upstream") for key in params.definition or ()):
+        if starts_federation(params.definition):
             # The policy's pattern selects the remote queues that are consumed with the stored credentials.
             yield Access(reads=(CLUSTER,), administers=(CLUSTER,))
 

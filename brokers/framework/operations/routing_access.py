@@ -27,6 +27,11 @@ def block_has_routing_headers(block: MessageBlock) -> bool:
     return any(has_routing_headers(properties_of(header)) for header in iter_content_headers([block]))
 
 
+def starts_federation(definition: Mapping[str, Any] | None) -> bool:
+    """Return whether a policy definition starts links, which consume with the credentials of their upstreams."""
+    return any(name.startswith("federation-upstream") for name in definition or ())
+
+
 def forwards_messages(settings: Mapping[str, Any] | None) -> bool:
     """Return whether queue or exchange arguments, or a policy definition, send messages to another destination."""
     return any(name.removeprefix("x-") in FORWARDING_SETTINGS for name in settings or ())

@@ -143,6 +143,20 @@ def test_restore_requires_typing_the_cluster_name(
     assert operation.result["written"] == 10
 
 
+def test_only_an_admin_can_restore_a_federation_policy(
+    row: Cluster, content: FakeContent, operator: Client
+) -> None:
+    definition = {"federation-upstream-set": "all"}
+    policy = {"vhost": "/", "name": "federate", "pattern": ".*", "definition": definition}
+    content.current_definitions["policies"] = [policy]
+    operator.post(f"{BACKUPS_URL}new/", {"reason": "nightly"})
+    run_to_success(Operation.objects.get(kind="backup"))
+    content.current_definitions["policies"] = []
+    form_data = {"scope": "all", "definitions": "on", "typed": row.name, "reason": "lost"}
+    response = confirm(operator, f"{BACKUPS_URL}of/{Backup.objects.get().name}/restore/", form_data)
+    assert "requires an administrator" in response.content.decode()
+
+
 def test_only_an_admin_can_restore_deleted_users(
     backup: Backup, content: FakeContent, operator: Client, login_as: Callable[[str], Client]
 ) -> None:

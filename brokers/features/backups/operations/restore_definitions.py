@@ -29,6 +29,7 @@ from brokers.framework.operations.parameters import (
     QueueKeys,
     TransferParameters,
 )
+from brokers.framework.operations.routing_access import starts_federation
 from brokers.models import Backup
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
@@ -46,7 +47,8 @@ MAX_WARNINGS: Final = 100
 
 
 def is_access_grant(item: Item) -> bool:
-    return item.section in ACCESS_SECTIONS or item.is_link
+    is_federation_policy = item.section == "policies" and starts_federation(item["definition"])
+    return item.section in ACCESS_SECTIONS or item.is_link or is_federation_policy
 
 
 class RestoreParameters(TransferParameters):
