@@ -313,7 +313,7 @@ class ClusterConfig:
         except FileNotFoundError:
             raise ConfigError(f"there is no cluster in {home}: {path} does not exist") from None
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{path} cannot be read: {error}") from error
+            raise ConfigError(f"{path} cannot be read: {error}; see docs/troubleshooting.md") from error
         _check_format(home, data)
         try:
             saved = msgspec.convert(data, ClusterFile)

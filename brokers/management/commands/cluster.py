@@ -287,6 +287,10 @@ def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
         queue["replicas"] = select(queue["replicas"], "node", "role", "lag")
     nodes = [{**row, "state": parse_row(Node, row).status} for row in snapshot["nodes"]]
     state: dict[str, Any] = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
+    if alarms := {row["name"]: row["alarms"] for row in snapshot["nodes"] if row.get("alarms")}:
+        state["alarms"] = alarms
+    if snapshot["site_role"] != "primary":
+        state["site_role"] = snapshot["site_role"]
     state["format"] = snapshot["metadata"].get("format")
     if pending_format := snapshot["metadata"].get("pending_format"):
         state["pending_format"] = pending_format
@@ -319,8 +323,9 @@ def _format_status(state: dict[str, Any]) -> list[str]:
             f"{replica['node']} {replica['role']}" + (f" (lag {replica['lag']})" if replica["lag"] else "")
             for replica in queue["replicas"]
         )
+        count = "unknown number of" if queue["messages"] is None else queue["messages"]
         lines.append(
-            f"queue {queue['name']!r} in {queue['vhost']!r}: {queue['messages']} messages, "
+            f"queue {queue['name']!r} in {queue['vhost']!r}: {count} messages, "
             f"leader {queue['leader'] or 'none'}; {replicas}"
         )
     lines += [
@@ -328,6 +333,15 @@ def _format_status(state: dict[str, Any]) -> list[str]:
         "Check the network between them."
         for link in state.get("broken_links", ())
     ]
+    lines += [
+        f"{node} has a {resource} alarm, which blocks all publishers."
+        for node, resources in state.get("alarms", {}).items()
+        for resource in resources
+    ]
+    if "site_role" in state:
+        lines.append(
+            f"This site is not the primary (role: {state['site_role']}). See 'mqconsole standby status'."
+        )
     if "pending_format" in state:
         lines.append(f"{state['pending_format']} It uses format {state['format']}.")
     lines += state.get("data_loss", ())
