@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from brokers.embedded.engine import PRODUCT_NAME as PRODUCT_NAME
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.definitions import SECTIONS as SECTIONS
 from brokers.embedded.engine.control.definitions import Definitions as Definitions
@@ -19,6 +20,8 @@ from brokers.embedded.engine.control.definitions import is_section as is_section
 from brokers.embedded.engine.control.definitions import items_of as items_of
 from brokers.embedded.engine.control.definitions import without_link_resources as without_link_resources
 from brokers.embedded.engine.control.rabbitmq_sessions import SESSION_QUEUE as SESSION_QUEUE
+from brokers.embedded.engine.control.rabbitmq_sessions import is_own_cluster_id as is_own_cluster_id
+from brokers.embedded.engine.control.rabbitmq_sessions import is_own_export as is_own_export
 from brokers.embedded.engine.control.rabbitmq_sessions import match_session as match_session
 from brokers.embedded.engine.core.links.uri import PASSWORD_MASK
 from brokers.embedded.engine.core.links.uri import mask_definitions as mask_definitions

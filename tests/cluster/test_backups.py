@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.methods import ConnectionStartOk
 from brokers.embedded.engine.core.amqp.table import Table
+from brokers.embedded.engine.core.mqtt.topics import get_replicated_queue
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.backups import schedule, writer
 from brokers.features.backups.operations.backup import BackUp
@@ -84,6 +85,32 @@ def drain(cluster: Cluster, queue: str) -> Iterator[tuple[Any, bytes]]:
             if method is None:
                 return
             yield properties, body
+
+
+@pytest.mark.parametrize("is_from_rabbitmq", [False, True])
+def test_restore_keeps_the_messages_of_a_queue_with_the_name_of_an_mqtt_session(
+    cluster: Cluster, row: Row, monkeypatch: pytest.MonkeyPatch, is_from_rabbitmq: bool
+) -> None:
+    full, empty = "mqtt-subscription-fullqos1", "mqtt-subscription-emptyqos1"
+    for name, count in ((full, 5), (empty, 0)):
+        fill(cluster, name, range(count))
+        with channel_on(cluster, "node1") as channel:
+            channel.queue_bind(name, "amq.topic", "prices.#")
+    export = EmbeddedContent.definitions
+    with monkeypatch.context() as patch:
+        if is_from_rabbitmq:
+            patch.setattr(
+                EmbeddedContent, "definitions", lambda self: ("rabbitmq-cluster-id-x", export(self)[1])
+            )
+        backup = back_up(row)
+    for name in (full, empty):
+        cluster.control.call("delete_queue", {"name": name})
+    plan = Restore().plan(row, row.adapter(), Restore().load({"backup": backup.name}))
+    assert any("as ordinary queues" in text for text in plan.warnings) == is_from_rabbitmq
+    restore(row, backup)
+    assert len(list(drain(cluster, full))) == 5
+    bound = {item["destination"] for item in row.adapter().content().definitions()[1]["bindings"]}
+    assert bound == {full, get_replicated_queue("empty") if is_from_rabbitmq else empty}
 
 
 @pytest.mark.parametrize("is_declared_again", [False, True])

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from brokers.adapters.control.calls import Call, ControlCalls, queue_params
-from brokers.adapters.definition_items import Item, Omission, missing_password, unsupported_setting
+from brokers.adapters.definition_items import Item, Omission, items_of, missing_password, unsupported_setting
 from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
 from brokers.adapters.interfaces.content import (
     DELAYED,
@@ -57,8 +57,10 @@ class EmbeddedContent(ControlCalls, Content):
         response = self._call(api.ExportDefinitions())
         return response["cluster"], response["definitions"]
 
-    def adapt_definitions(self, definitions: Definitions) -> Definitions:
-        return convert_sessions(definitions)
+    def convert_sessions(self, definitions: Definitions, ordinary: Iterable[Item] = ()) -> Definitions:
+        return convert_sessions(
+            definitions, lambda: [*ordinary, *items_of(self._call(api.ListDefinitions(["queues"])))]
+        )
 
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
         items = list(items)
@@ -84,7 +86,7 @@ class EmbeddedContent(ControlCalls, Content):
         return bool(item["durable"]) and not (item.section == "queues" and item["auto_delete"])
 
     def import_definitions(self, definitions: Definitions) -> list[Omission]:
-        rejected, definitions = [], self.adapt_definitions(definitions)
+        rejected = []
         for section in SECTIONS:
             rows = definitions.get(section, ())
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):

@@ -87,7 +87,7 @@ class Content(ABC):
     pauses_restored_links: ClassVar[bool] = False
     """True if imported shovels and upstreams are paused. They can then wait for a user to enter a password."""
     converts_mqtt_sessions: ClassVar[bool] = False
-    """True if an import turns RabbitMQ's queues of MQTT sessions into subscriptions, and creates no such queue."""
+    """True if the cluster stores MQTT sessions as subscriptions. A queue with a session's name is then ordinary."""
 
     @abstractmethod
     def definitions(self) -> tuple[str, Definitions]:
@@ -95,6 +95,13 @@ class Content(ABC):
 
     def adapt_definitions(self, definitions: Definitions) -> Definitions:
         """Convert another cluster's definitions to the form that this cluster stores."""
+        return definitions
+
+    def convert_sessions(self, definitions: Definitions, ordinary: Iterable[Item] = ()) -> Definitions:
+        """Convert the MQTT sessions in RabbitMQ's ``definitions`` to the form that this cluster stores.
+
+        The queues in ``ordinary`` and those that the cluster has stay unchanged, with their bindings.
+        """
         return definitions
 
     @abstractmethod

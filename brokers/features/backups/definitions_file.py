@@ -8,7 +8,7 @@ from typing import Final
 
 from django.utils import timezone
 
-from brokers.adapters.definition_items import SECTIONS, for_backup, is_section
+from brokers.adapters.definition_items import PRODUCT_NAME, SECTIONS, for_backup, is_own_export, is_section
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import DEFINITIONS_FILE, Manifest
@@ -65,7 +65,8 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
     name = f"{cluster.slug}-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     manifest = Manifest(
         name=name,
-        cluster_id="",
+        # A restore converts MQTT sessions unless the ID shows that the definitions are mqconsole's.
+        cluster_id=PRODUCT_NAME if is_own_export(document) else "",
         cluster_name=cluster.name,
         began=now.timestamp(),
         cut=now.timestamp(),

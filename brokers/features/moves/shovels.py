@@ -120,7 +120,8 @@ class ShovelBridge:
 
     def refusal(self, queue: Queue) -> str:
         """Return the reason why the messages of the source's ``queue`` cannot be moved, or ``""``."""
-        if SESSION_QUEUE.fullmatch(queue.name) and self.target.content().converts_mqtt_sessions:
+        is_session = SESSION_QUEUE.fullmatch(queue.name) and not self.source.content().converts_mqtt_sessions
+        if is_session and self.target.content().converts_mqtt_sessions:
             return _(
                 "An MQTT session moves with its virtual host, but only its subscriptions do. Let the client "
                 "receive its messages first."

@@ -6,6 +6,7 @@ import json
 from contextlib import closing
 
 import httpx
+import pytest
 
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.prometheus.exposition import Exposition
@@ -98,6 +99,25 @@ def test_backlog_metric_includes_the_messages_of_a_blocked_shovel(
     samples = {f"mqconsole_link_{name}_messages{labels} 1.0" for name in ("backlog", "unacked")}
     cluster.wait_for(lambda: samples <= set(scrape_all_nodes(cluster).splitlines()), "the message is counted")
     api.delete(PATH)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_import_keeps_an_ordinary_queue_with_the_name_of_a_session(
+    api: httpx.Client, is_deleted: bool
+) -> None:
+    queue = "mqtt-subscription-plainqos1"
+    path, bindings = f"queues/%2F/{queue}", f"bindings/%2F/e/amq.topic/q/{queue}"
+    api.put(path, json={"durable": True}).raise_for_status()
+    api.post(bindings, json={"routing_key": "plain"}).raise_for_status()
+    export = api.get("definitions/%2F").json()
+    if is_deleted:
+        api.delete(path).raise_for_status()
+    else:
+        api.delete(f"{bindings}/plain").raise_for_status()
+        export["product_name"] = "RabbitMQ"
+    api.post("definitions/%2F", json=export).raise_for_status()
+    assert [row["routing_key"] for row in api.get(bindings).json()] == ["plain"]
+    api.delete(path).raise_for_status()
 
 
 def test_imported_mqtt_session_reports_its_backlog_under_the_name_of_its_queue(

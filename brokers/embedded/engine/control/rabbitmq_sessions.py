@@ -2,15 +2,27 @@
 
 RabbitMQ has a queue for each client and QoS, with a binding for each subscription. No client would read such a
 queue here. Its bindings move to a session queue, and the session is adopted from them (``core.metadata.mqtt``).
+
+An ordinary queue of this broker can have the same name. So mqconsole's own definitions are never converted, and
+neither is a queue that exists in the cluster or that is about to receive messages.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
-from brokers.embedded.engine.control.definitions import Definitions, Item, Row, definitions_of, items_of
+from brokers.embedded.engine import PRODUCT_NAME
+from brokers.embedded.engine.control.definitions import (
+    GLOBAL_PARAMETERS,
+    Definitions,
+    Item,
+    definitions_of,
+    is_section,
+    items_of,
+)
+from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.metadata.mqtt import Subscription, create_session_id, get_client_id
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.mqtt.messages import NO_LOCAL, RETAIN_AS_PUBLISHED
@@ -20,6 +32,20 @@ from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 SESSION_QUEUE: Final = re.compile(r"mqtt-subscription-(?P<client_id>.+)qos(?P<qos>[01])", re.DOTALL)
 _TOKEN: Final = "rabbitmq"  # noqa: S105  It is constant, so that a repeated import changes nothing.
 _KEY_TO_FILTER: Final = str.maketrans("./*", "/.+")
+_RABBITMQ_ID_PREFIX: Final = "rabbitmq-cluster-id"
+
+
+def is_own_cluster_id(cluster_id: object) -> bool:
+    """Return whether ``cluster_id`` identifies an mqconsole cluster. An empty ID belongs to an unknown broker."""
+    return bool(cluster_id) and not str(cluster_id).startswith(_RABBITMQ_ID_PREFIX)
+
+
+def is_own_export(document: Mapping[str, Any]) -> bool:
+    """Return whether mqconsole has exported ``document``. Only the cluster ID shows that for release 0.9.0."""
+    rows = document[GLOBAL_PARAMETERS] if is_section(document.get(GLOBAL_PARAMETERS)) else ()
+    return document.get("product_name") == PRODUCT_NAME or any(
+        row.get("name") == CLUSTER_ID and is_own_cluster_id(row.get("value")) for row in rows
+    )
 
 
 def match_session(item: Item) -> re.Match[str] | None:
@@ -30,9 +56,10 @@ def match_session(item: Item) -> re.Match[str] | None:
 
 
 class SessionConverter:
-    """Converts the items of one document."""
+    """Converts the items of one document. A queue that ``is_ordinary`` stays unchanged, with its bindings."""
 
-    def __init__(self, definitions: Definitions) -> None:
+    def __init__(self, definitions: Definitions, is_ordinary: Callable[[Item], bool]) -> None:
+        self._is_ordinary = is_ordinary
         self._transient = {
             queue
             for queue in items_of(definitions, "queues")
@@ -42,7 +69,7 @@ class SessionConverter:
 
     def convert(self, item: Item) -> Item | None:
         """Return the item to import in place of ``item``, or None if a session cannot have it."""
-        if (match := match_session(item)) is None:
+        if (match := match_session(item)) is None or self._is_ordinary(item.ends[1] if item.ends else item):
             return item
         if not self._transient.isdisjoint([item, *item.ends]):
             return None
@@ -76,9 +103,15 @@ def _read_options(arguments: object) -> tuple[int, int]:
     return options, identifier if isinstance(identifier, int) else 0
 
 
-def convert_sessions(definitions: Definitions) -> dict[str, list[Row]]:
-    """Return ``definitions`` with RabbitMQ's persistent sessions converted, and without its other sessions."""
-    items, converter = items_of(definitions), SessionConverter(definitions)
+def convert_sessions(definitions: Definitions, list_ordinary: Callable[[], list[Item]]) -> Definitions:
+    """Return ``definitions`` with RabbitMQ's persistent sessions converted, and without its other sessions.
+
+    ``list_ordinary`` returns the queues to leave unchanged. It is called only if there is a session to convert.
+    """
+    items = items_of(definitions)
+    if not any(map(match_session, items)):
+        return definitions
+    converter = SessionConverter(definitions, set(list_ordinary()).__contains__)
     converted = dict.fromkeys(converter.convert(item) for item in items if match_session(item))
     return definitions_of(
         [*(item for item in items if not match_session(item)), *filter(None, converted)], definitions

@@ -25,7 +25,7 @@ from brokers.embedded.engine.control.definitions import (
 )
 from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD
 from brokers.embedded.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
-from brokers.embedded.engine.control.rabbitmq_sessions import SessionConverter, is_superseded, match_session
+from brokers.embedded.engine.control.rabbitmq_sessions import SessionConverter, is_own_export, is_superseded
 from brokers.embedded.engine.control.rows import Row
 from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, UPSTREAM
 from brokers.embedded.engine.core.metadata.passwords import has_wrong_length, stored_hash
@@ -65,8 +65,11 @@ MethodCall = tuple[str, Row]
 class _Takeover:
     """Adapts the items that would do harm if they were imported as another broker has exported them."""
 
-    def __init__(self, state: MetadataState, definitions: Definitions) -> None:
-        self._state, self._sessions = state, SessionConverter(definitions)
+    def __init__(self, state: MetadataState, definitions: Definitions, *, converts_sessions: bool) -> None:
+        self._state = state
+        self._sessions = SessionConverter(
+            definitions, lambda queue: not converts_sessions or has_topology(state, queue)
+        )
         self._is_export = any(field in definitions for field in EXPORT_FIELDS)
         self._pauses_links = self._is_export and env.MQ_IMPORTED_LINKS == "paused"
         self._labels: defaultdict[str, list[str]] = defaultdict(list)
@@ -83,7 +86,7 @@ class _Takeover:
             return None
         if (converted := self._sessions.convert(item)) is None:
             self._labels[_SKIPPED_SESSIONS].append(item.label)
-        elif item.section == "queues" and match_session(item):
+        elif item.section == "queues" and converted is not item:
             self._labels[_CONVERTED_SESSIONS].append(item.label)
         return None if converted is None or is_superseded(self._state, converted) else converted
 
@@ -129,7 +132,7 @@ async def import_definitions(
     for section in SECTIONS:
         if not is_section(definitions.get(section, [])):
             raise bad_params(f"definitions: {section!r} must be a list of objects")
-    takeover = _Takeover(state, definitions)
+    takeover = _Takeover(state, definitions, converts_sessions=overwrite and not is_own_export(definitions))
     for section in SECTIONS:
         rows = definitions.get(section, [])
         is_topology = section in TOPOLOGY_SECTIONS

@@ -21,7 +21,7 @@ from brokers.embedded.engine.control.definitions import (
     items_of,
     without_link_resources,
 )
-from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
+from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions, is_own_export
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.listing import Document
 from brokers.embedded.http_api.messages import MAX_JSON_VALUES, NO_CONTENT, Request, Response
@@ -156,7 +156,8 @@ def _read_sections(request: Request, names: Iterable[str]) -> tuple[dict[str, li
     for name, items in sections.items():
         if not is_section(items):
             raise bad_request(f"The section {name!r} of the definitions must be a list of objects")
-    return sections, {field: str(document[field])[:50] for field in EXPORT_FIELDS if field in document}
+    origin = {field: str(document[field])[:50] for field in EXPORT_FIELDS if field in document}
+    return sections, origin | (PRODUCT_FIELDS if is_own_export(document) else {})
 
 
 def _max_values(body: bytes) -> int:
@@ -191,7 +192,11 @@ def _import(request: Request, sections: Definitions, origin: Document | None = N
     """Import the sections in order, and return a description of each item that the node rejected."""
     failures = []
     # A batch of bindings does not show which of RabbitMQ's MQTT sessions are persistent.
-    for section, items in convert_sessions(sections).items():
+    if not is_own_export(origin or {}):
+        sections = convert_sessions(
+            sections, lambda: items_of(request.cluster.call(api.ListDefinitions(["queues"])))
+        )
+    for section, items in sections.items():
         for first in range(0, len(items), IMPORT_BATCH_SIZE):
             batch = items[first : first + IMPORT_BATCH_SIZE]
             result = request.change(

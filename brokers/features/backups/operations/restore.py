@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Any, ClassVar, Final
 
 from brokers import models
+from brokers.adapters.definition_items import SESSION_QUEUE, is_own_cluster_id
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Definitions, SourceKey
 from brokers.adapters.types import Queue, QueueKey
@@ -71,6 +72,16 @@ class _RestoreScope:
         self.archive = BackupReader(Store(), params.backup, Keys.load())
         self.renaming = Renaming.parse(params.names, params.prefix)
         self.queues = select_queues(self.archive.manifest, params.queues)
+        self._content = cluster.content()
+        self._is_from_rabbitmq = not is_own_cluster_id(self.archive.manifest.cluster_id)
+        is_whole = params.queues is None and not self.archive.manifest.is_selective
+        if is_whole and self._is_from_rabbitmq and self._content.converts_mqtt_sessions:
+            # An MQTT session without messages needs no queue, so its definitions are converted.
+            self.queues = [
+                queue
+                for queue in self.queues
+                if queue.messages or not SESSION_QUEUE.fullmatch(self.renaming.target(queue.key)[1])
+            ]
         self.saved = self.archive.definitions()
         self.targets = [
             RestoreTarget(
@@ -81,7 +92,6 @@ class _RestoreScope:
             )
             for queue in self.queues
         ]
-        self._content = cluster.content()
         self._params = params
         self.is_repeatable = params.is_stranded and self._content.is_write_idempotent
         """True if each message is restored only once, however often the operation runs."""
@@ -107,7 +117,13 @@ class _RestoreScope:
         selection = self._params.queues
         is_selective = self.archive.manifest.is_selective if selection is None else bool(selection)
         return DefinitionsToRestore(
-            self._content, self.saved, self.queues, self.renaming, self._params, is_selective=is_selective
+            self._content,
+            self.saved,
+            self.queues,
+            self.renaming,
+            self._params,
+            is_selective=is_selective,
+            is_from_rabbitmq=self._is_from_rabbitmq,
         )
 
     def unavailable(self) -> list[SkippedQueue]:

@@ -16,6 +16,7 @@ from brokers.adapters.definition_items import (
     definitions_of,
     format_items,
     items_of,
+    match_session,
 )
 from brokers.adapters.entries import EXPORTED_PAUSE_FIELD
 from brokers.adapters.interfaces.content import Content
@@ -96,20 +97,22 @@ class DefinitionsToRestore:
         *,
         is_selective: bool,
         lists_others: bool = True,
+        is_from_rabbitmq: bool = False,
     ) -> None:
         self._lists_others = lists_others
         self._content = content
         self._is_requested = params.definitions
         self._is_whole = self._is_requested and (not is_selective or params.all_definitions)
+        wanted, renamed = destinations(saved, queues, renaming), renaming.apply(saved)
+        self._unconverted: list[Item] = []
+        """RabbitMQ's MQTT queues that become ordinary queues, because a session cannot receive their messages."""
+        if is_from_rabbitmq and content.converts_mqtt_sessions:
+            self._unconverted = [item for item in wanted if item.section == "queues" and match_session(item)]
+            renamed = content.convert_sessions(renamed, self._unconverted)
         # Brokers neither export nor import the exchanges that every virtual host has.
         self._all = [
-            renaming.item(item)
-            for item in items_of(
-                content.adapt_definitions(saved) if content.converts_mqtt_sessions else saved
-            )
-            if not (item.section == "exchanges" and item.is_reserved)
+            item for item in items_of(renamed) if not (item.section == "exchanges" and item.is_reserved)
         ]
-        wanted = destinations(saved, queues, renaming)
         if params.is_stranded:  # The active site may lack the queues that delayed messages are routed to.
             ends = {end for item in wanted for end in item.ends}
             wanted += [item for item in self._all if item in ends]
@@ -184,6 +187,11 @@ class DefinitionsToRestore:
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each definition or setting that the cluster does not support."""
+        if self._unconverted:
+            yield _(
+                "These MQTT sessions of RabbitMQ are restored as ordinary queues, which their clients do not read: "
+                "%s. Consume their messages with an AMQP client, and then delete them."
+            ) % format_items(self._unconverted)
         for item in self.omissions[:MAX_WARNINGS]:
             text = _("Cannot be created: %s.") if item.is_whole else _("Will be created incompletely: %s.")
             yield text % item

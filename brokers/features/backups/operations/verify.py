@@ -14,7 +14,7 @@ from django.utils import timezone
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import compare, format_items, items_of
+from brokers.adapters.definition_items import compare, format_items, is_own_cluster_id, items_of
 from brokers.adapters.embedded.scratch import scratch_cluster
 from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.errors import ClusterError
@@ -180,7 +180,10 @@ def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None
             yield step(0, gettext("starting a temporary cluster"))
         content = scratch.cluster.content()
         if with_definitions:
-            _verify_definitions(content, definitions, name)
+            is_own = is_own_cluster_id(manifest.cluster_id)
+            _verify_definitions(
+                content, definitions if is_own else content.convert_sessions(definitions), name
+            )
         # Use plain queues in a separate vhost, so that no message expires, is dropped or is dead-lettered.
         targets = [
             RestoreTarget(queue, (SCRATCH_VHOST, f"{number:06}"), None)

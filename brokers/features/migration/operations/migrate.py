@@ -281,7 +281,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         """Copy ``sections``, or all. The progress shows rejected queues, and the finish any other omission."""
         absent = self._absent_items(old, new, vhosts)
         if items := [item for item in absent if not sections or item.section in sections]:
-            new.content().import_definitions(definitions_of(items))
+            content = new.content()
+            content.import_definitions(content.convert_sessions(definitions_of(items)))
 
     def _build_result(self, params: AnyMigration, bridges: Sequence[VHostBridge]) -> dict[str, Any]:
         histories = {

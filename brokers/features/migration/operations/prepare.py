@@ -112,7 +112,8 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
         absent.sort(key=lambda item: order.index(item.section))
         rejected: dict[str, str] = {}
         for first in range(0, len(absent), BATCH_SIZE):
-            omissions = content.import_definitions(definitions_of(absent[first : first + BATCH_SIZE]))
+            batch = content.convert_sessions(definitions_of(absent[first : first + BATCH_SIZE]))
+            omissions = content.import_definitions(batch)
             rejected |= {omission.item.label: omission.reason for omission in omissions}
             yield Step({}, first, len(absent), note=_("Copying definitions"))
         return {"copied": len(absent) - len(rejected), "rejected": rejected}

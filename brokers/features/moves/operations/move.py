@@ -515,7 +515,7 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
     if type_ == "quorum":  # so that clients can keep declaring queues without a type
         row = {**row, "metadata": {**row.get("metadata", {}), "default_queue_type": type_}}
         row.pop("default_queue_type", None)  # This field would take precedence over the metadata.
-    return {
+    selected = {
         **in_vhost,
         "vhosts": [row],
         "users": [row for row in definitions["users"] if row["name"] in users],
@@ -536,6 +536,9 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
             if row["destination_type"] == "exchange" or row["destination"] in types
         ],
     }
+    if cluster.content().converts_mqtt_sessions:  # All of its queues are ordinary.
+        return selected
+    return target_cluster.content().convert_sessions(selected)
 
 
 def _with_transient(cluster: Cluster, vhost: str, moving: Sequence[Queue]) -> Definitions:

@@ -122,7 +122,7 @@ def test_mqtt_queues_of_rabbitmq_become_sessions(run: Run, is_converted: bool) -
     document = {section: [row for part in parts for row in part[section]] for section in parts[0]}
 
     async def scenario(broker: Broker) -> None:
-        definitions = convert_sessions(document) if is_converted else document
+        definitions = convert_sessions(document, list) if is_converted else document
         result = await broker.call("import_definitions", definitions=definitions, overwrite=True)
         vhost = broker.node.metadata.state.vhost("/")
         assert not result["rejected"]
@@ -133,6 +133,33 @@ def test_mqtt_queues_of_rabbitmq_become_sessions(run: Run, is_converted: bool) -
         vhost.mqtt.store("late", Session("late#12345678", "a connection", is_connected=True))
         await broker.call("import_definitions", definitions=export_session("lateqos1", "#"), overwrite=True)
         assert "late" not in vhost.mqtt.subscriptions
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("origin", "overwrite", "exists"),
+    [
+        ({}, False, False),
+        ({"product_name": "mqconsole"}, True, False),
+        ({"global_parameters": [{"name": "internal_cluster_id", "value": "0123abcd"}]}, True, False),
+        ({"product_name": "RabbitMQ"}, True, True),
+    ],
+    ids=["restore", "export", "export-of-0.9.0", "existing-queue"],
+)
+def test_an_ordinary_queue_with_the_name_of_a_session_is_not_converted(
+    run: Run, origin: dict[str, Any], overwrite: bool, exists: bool
+) -> None:
+    name, document = "mqtt-subscription-tillqos1", export_session("tillqos1", "prices.#") | origin
+
+    async def scenario(broker: Broker) -> None:
+        if exists:
+            await broker.call("declare_queue", name=name, durable=True)
+        result = await broker.call("import_definitions", definitions=document, overwrite=overwrite)
+        assert not result["notices"]
+        saved = await broker.call("list_definitions", sections=["queues", "bindings"])
+        assert [row["name"] for row in saved["queues"]] == [name]
+        assert [row["destination"] for row in saved["bindings"]] == [name]
 
     run(scenario)
 

@@ -72,7 +72,7 @@ class ImportDefinitions(Command[Imported]):
 
     ``overwrite`` selects RabbitMQ's rules: it replaces existing items other than queues, exchanges and bindings,
     and skips the items that only a broker can create. ``MQ_IMPORTED_LINKS`` then decides about the new links in a
-    broker's export. RabbitMQ's MQTT sessions are always converted.
+    broker's export, and RabbitMQ's MQTT sessions are converted unless mqconsole has exported the definitions.
     """
 
     definitions: Table
