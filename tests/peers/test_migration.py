@@ -114,14 +114,14 @@ class Site:
         self._stack.callback(kill, process)
         return process
 
-    def adopt(self, *options: str, until_output: str = "") -> subprocess.Popen[bytes]:
+    def adopt(self, *options: str, until_output: str = "", may_fail: bool = False) -> subprocess.Popen[bytes]:
         """Start the command, and wait for a text in its output, or else for its success."""
         start = self._log.stat().st_size
         process = self._start("-c", CONSOLE, "adopt", self._url, "--yes", *options)
 
         def has_arrived() -> bool:
             status, output = process.poll(), self._log.read_bytes()[start:].decode()
-            assert not status, output
+            assert not status or (may_fail and until_output in output), output
             return until_output in output if until_output else status == 0
 
         try:
@@ -349,6 +349,20 @@ def test_publishers_switch_first(site: Site) -> None:
     assert len(site.take(new, "audit", **{"x-stream-offset": "first"})) == BACKLOG
     site.old.administration().delete_vhost("partner")
     site.adopt("--finish")
+
+
+def test_the_finish_notices_a_late_message_in_a_stream(site: Site) -> None:
+    site.adopt()
+    for port, body in ((site.old_port, b"late"), (site.new_port, b"new")):  # The counts stay equal.
+        with connect(port) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.basic_publish("", "audit", body)
+    assert site.adopt("--finish", until_output="stream audit may have messages", may_fail=True).wait()
+    site.adopt("--vhost=/")
+    site.adopt("--finish")
+    bodies = [body for _exchange, body in site.take(site.new_port, "audit", **{"x-stream-offset": "first"})]
+    assert bodies[BACKLOG:] == [b"new", b"late"]
 
 
 def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:

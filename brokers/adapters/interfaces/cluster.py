@@ -123,6 +123,10 @@ class Cluster(ABC):
         with self.batch():
             return [self.recount(queue) for queue in queues]
 
+    def stream_offsets(self, key: QueueKey) -> range | None:
+        """Return the offsets that a stream currently holds, or None if they are unknown."""
+        return None
+
     def has_queue(self, key: QueueKey) -> bool:
         return self.find_queue(*key) is not None
 

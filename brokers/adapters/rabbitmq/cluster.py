@@ -268,11 +268,17 @@ class RabbitMQCluster(Cluster):
     def recount(self, queue: Queue) -> Queue:
         if queue.type != "stream":
             return self._counts.refresh(queue)
-        try:  # A passive declare of a stream returns its statistics.
-            with self._open_stream(*queue.key) as stream:
-                return replace(queue.with_counts(stream.end - stream.first, queue.consumers or 0), ready=None)
-        except NotFound:
+        # A passive declare of a stream returns its statistics.
+        if (offsets := self.stream_offsets(queue.key)) is None:
             return queue.without_counts()
+        return replace(queue.with_counts(len(offsets), queue.consumers or 0), ready=None)
+
+    def stream_offsets(self, key: QueueKey) -> range | None:
+        try:
+            with self._open_stream(*key) as stream:
+                return range(stream.first, stream.end)
+        except NotFound:
+            return None
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> LeadershipTransfer:
         queue, commands = self.queue(vhost, name), self._settings.commands

@@ -317,7 +317,16 @@ class VHostBridge:
         for route in routes:
             history, old = route.history, route.queues.get("old")
             left: int | None = 0
-            if route.key in copies and self._shovel(route, "old").name not in caught_up:
+            is_copied = route.key in copies and self._shovel(route, "old").name in caught_up
+            if not (is_copied and phase.is_ending):
+                history.stream_end = None
+            elif history.stream_end is None:
+                offsets = self.clusters["old"].stream_offsets((self.vhost, route.name))
+                history.stream_end = None if offsets is None else offsets.stop
+            # A new reading restarts the idle period. The shovel must stay caught up for all of it, which shows
+            # that it has copied everything before that offset.
+            self.activity += history.stream_end or 0
+            if route.key in copies and not is_copied:
                 left, route.status = None, route.status or _("moving")
             elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
                 left, history.backlog = old.messages, max(history.backlog, old.messages or 0)

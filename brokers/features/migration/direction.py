@@ -46,6 +46,8 @@ class QueueHistory:
     """The most messages that the old side has had."""
     baseline: dict[str, Any] = field(default_factory=dict)
     """The counts before the first shovel, for the final loss check."""
+    stream_end: int | None = None
+    """The end offset of a stream on the old side, as read since its shovel caught up."""
 
     @property
     def was_used(self) -> bool:

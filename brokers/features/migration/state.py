@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from brokers import models
+from brokers.adapters.types import QueueKey
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.models import Operation
 from brokers.text.translatable import gettext as _
@@ -18,6 +19,16 @@ _COMPLETED_STATES: Final = (Operation.State.DONE, Operation.State.PARTIAL)
 VHostState = Literal[
     "not-prepared", "prepared", "migrating", "migrated", "rolling-back", "rolled-back", "incomplete"
 ]
+
+
+class StreamCopy(NamedTuple):
+    """The evidence, in a migration's result, that a stream was copied up to the offset ``end``."""
+
+    vhost: str
+    name: str
+    end: int
+    is_short: bool
+    """True if the copy then had fewer messages than the stream. Later publishes to the copy would hide that."""
 
 
 def embedded_row() -> models.Cluster:
@@ -60,6 +71,16 @@ class MigrationState:
         if operation.state != Operation.State.DONE:
             return "incomplete"
         return "migrated" if operation.kind == MIGRATE else "rolled-back"
+
+    def list_stream_copies(self) -> dict[QueueKey, StreamCopy]:
+        """Return the streams that the last migration of their virtual host has copied."""
+        return {
+            (vhost, row["name"]): StreamCopy(**row)
+            for vhost, operation in self.latest.items()
+            if self.is_migrated(vhost)
+            for row in (operation.result or {}).get("streams", ())
+            if row["vhost"] == vhost
+        }
 
     def is_migrated(self, vhost: str) -> bool:
         return self.describe(vhost) == "migrated"

@@ -8,11 +8,11 @@ from brokers.adapters.definition_items import format_items
 from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.features.migration.bridge import count_delayed_messages
-from brokers.features.migration.definitions import missing_definitions, warn_of_conflicts
+from brokers.features.migration.definitions import CONSOLE_PREFIXES, missing_definitions, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, name_side, warn_of_static_shovels
 from brokers.features.migration.mirror import read_exchanges
+from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
-from brokers.features.moves.execution import describe_incomplete_copies
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -47,7 +47,30 @@ def describe_differences(
         yield _("These definitions exist only on RabbitMQ: %s.") % format_items(missing)
     yield from warn_of_conflicts(rabbitmq, embedded, vhosts)
     yield from warn_of_static_shovels(rabbitmq.health() or Health())
-    queues = [queue for queue in rabbitmq.snapshot().queues if vhosts is None or queue.vhost in vhosts]
-    if incomplete := list(describe_incomplete_copies(rabbitmq, queues, embedded)):
-        yield from incomplete
-        yield _("If a stream has received messages since its copy, migrate its virtual host again.")
+
+
+def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: MigrationState) -> Iterator[str]:
+    """Yield a sentence for each stream on RabbitMQ without evidence that its copy is complete.
+
+    Counts are no such evidence, because applications publish to the copy and retention shortens both sides.
+    """
+    copies = state.list_stream_copies()
+    for stream in rabbitmq.snapshot().queues:
+        if stream.type != "stream" or stream.name.startswith(CONSOLE_PREFIXES):
+            continue
+        offsets, copy = rabbitmq.stream_offsets(stream.key), copies.get(stream.key)
+        if offsets is not None and not offsets:
+            continue
+        if offsets is None or copy is None or copy.end != offsets.stop or not embedded.has_queue(stream.key):
+            text = _(
+                "The stream %(queue)s may have messages on RabbitMQ that were not copied. Stop its publishers "
+                "there, and migrate the virtual host %(vhost)s again (--vhost)."
+            )
+            yield text % {"queue": queue_name(*stream.key), "vhost": stream.vhost}
+        elif copy.is_short:
+            text = _(
+                "After the migration, the copy of the stream %s had fewer messages than the stream. Stored "
+                "consumer offsets or retention can explain that. Compressed batches are not copied: read them "
+                "with a stream client."
+            )
+            yield text % queue_name(*stream.key)

@@ -25,13 +25,14 @@ from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
-from brokers.adapters.types import Queue
+from brokers.adapters.types import Queue, QueueKey
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import missing_definitions, returning_items, select_items
+from brokers.features.migration.operations.finish import FinishMigration
 from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState
@@ -65,6 +66,7 @@ class Side(FakeCluster):
     def __init__(self) -> None:
         super().__init__()
         self.installed = Installation(frozenset())
+        self.offsets: dict[str, range] = {}
         self.stored = ValidatingContent()
         self.stored.current_definitions = {
             "vhosts": [{"name": "/"}],
@@ -77,6 +79,9 @@ class Side(FakeCluster):
 
     def content(self) -> FakeContent:
         return self.stored
+
+    def stream_offsets(self, key: QueueKey) -> range | None:
+        return self.offsets.get(key[1])
 
     def amqp_addresses(self) -> tuple[str, ...]:
         return ("amqp://rabbit:5672",)
@@ -128,8 +133,8 @@ def problems(rabbit: Side, embedded: Side) -> set[tuple[str, str]]:
     return {(finding.level, finding.topic) for finding in findings if finding.level != "ok"}
 
 
-def record(row: Cluster, kind: str, state: str = Operation.State.DONE) -> None:
-    Operation.objects.create(cluster=row, kind=kind, state=state, params={"vhosts": ["/"]})
+def record(row: Cluster, kind: str, state: str = Operation.State.DONE, **result: Any) -> None:
+    Operation.objects.create(cluster=row, kind=kind, state=state, params={"vhosts": ["/"]}, result=result)
 
 
 def plan_migration(row: Cluster) -> Plan[Any]:
@@ -342,7 +347,6 @@ def test_a_blocker_refuses_the_preparation_unless_it_is_ignored(registered: Clus
 
 def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: Side, embedded: Side) -> None:
     orders = rabbit.declare("orders", messages=1)
-    rabbit.declare("log", type="stream", messages=7)
     rabbit.connect()
     for kind in (MIGRATE, ROLL_BACK):
         record(registered, kind)
@@ -353,11 +357,64 @@ def test_the_finish_waits_until_rabbitmq_is_unused(registered: Cluster, rabbit: 
         adopt("--finish", "--yes")
     rabbit.clients().all_connections.clear()
     rabbit.put(replace(orders, messages=0))
-    embedded.declare("log", type="stream", messages=6)
     report = json.loads(adopt("--finish", "--yes", "--json"))["report"]
-    assert "exist only on RabbitMQ: queues: orders." in report[-3]
-    assert "stream log lacks up to 1 message." in report[-2]
+    assert "exist only on RabbitMQ: queues: orders." in report[-1]
     assert "You can shut RabbitMQ down" in adopt("--yes")
+
+
+COPY: Final = {"vhost": "/", "name": "log", "end": 7, "is_short": False}
+
+
+@pytest.mark.parametrize(
+    ("offsets", "copies", "has_copy", "risk"),
+    [
+        pytest.param(range(7), [COPY], True, "", id="unchanged"),
+        pytest.param(range(5, 7), [COPY], True, "", id="shortened-by-retention"),
+        pytest.param(range(0), [], False, "", id="new-and-empty"),
+        pytest.param(range(8), [COPY], True, "not copied", id="published"),
+        pytest.param(range(1, 8), [COPY], True, "not copied", id="same-count"),
+        pytest.param(range(3), [COPY], True, "not copied", id="declared-again"),
+        pytest.param(range(7), [], True, "not copied", id="no-evidence"),
+        pytest.param(None, [COPY], True, "not copied", id="unreadable"),
+        pytest.param(range(7), [COPY], False, "not copied", id="copy-deleted"),
+        pytest.param(range(7), [COPY | {"is_short": True}], True, "had fewer messages", id="short"),
+    ],
+)
+def test_the_finish_needs_evidence_that_each_stream_is_copied(
+    registered: Cluster,
+    rabbit: Side,
+    embedded: Side,
+    offsets: range | None,
+    copies: list[dict[str, Any]],
+    has_copy: bool,
+    risk: str,
+) -> None:
+    rabbit.declare("log", type="stream", messages=len(offsets or ()))
+    rabbit.offsets = {} if offsets is None else {"log": offsets}
+    if has_copy:
+        embedded.declare("log", type="stream", messages=100)
+    record(registered, MIGRATE, streams=copies)
+    if risk:
+        with pytest.raises(CommandError, match=rf"stream log .*{risk}.*--accept-risk loss"):
+            adopt("--finish", "--yes")
+    output = adopt("--finish", "--yes", *(["--accept-risk=loss"] if risk else []))
+    assert risk in output
+    assert "You can shut RabbitMQ down" in output
+
+
+def test_the_finish_fails_if_a_stream_grows_after_the_plan(
+    registered: Cluster, rabbit: Side, embedded: Side
+) -> None:
+    for side in (rabbit, embedded):
+        side.declare("log", type="stream", messages=7)
+    rabbit.offsets["log"] = range(7)
+    record(registered, MIGRATE, streams=[COPY])
+    kind = FinishMigration()
+    plan = kind.plan(registered, rabbit, kind.load({}))
+    assert plan.params
+    assert not plan.refusal
+    rabbit.offsets["log"] = range(8)
+    assert "not copied" in next(kind.verify_result(rabbit, plan.params, {}))
 
 
 @pytest.mark.parametrize("messages", [3, None])

@@ -5,21 +5,31 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any
 
+from pydantic import Field
+
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.features.migration.definitions import select_items
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
 from brokers.features.migration.usage import is_drained_by_migration
-from brokers.features.migration.verification import describe_differences, describe_obstacles
+from brokers.features.migration.verification import (
+    describe_differences,
+    describe_obstacles,
+    describe_stream_risks,
+)
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
-from brokers.framework.operations.parameters import TransferParameters
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.parameters import Internal, TransferParameters
+from brokers.framework.operations.risks import Risk, risk_refusal
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, join_texts
+
+
+class FinishParameters(TransferParameters):
+    rabbitmq: Internal[str] = Field(default="", description="Slug of the RabbitMQ cluster.")
 
 
 class Comparison:
@@ -66,37 +76,54 @@ class Comparison:
         )
 
 
-class FinishMigration(MigrationOperation[TransferParameters]):
+def _describe_obstacles(rabbitmq: Cluster) -> Iterator[str]:
+    vhosts = [vhost.name for vhost in rabbitmq.administration().vhosts()]
+    return describe_obstacles(rabbitmq, embedded_row().adapter(), vhosts, to_rabbitmq=False)
+
+
+def _describe_streams(rabbitmq: Cluster, params: FinishParameters) -> Iterator[str]:
+    state = MigrationState(models.Cluster.objects.get(slug=params.rabbitmq))
+    return describe_stream_risks(rabbitmq, embedded_row().adapter(), state)
+
+
+class FinishMigration(MigrationOperation[FinishParameters]):
     """Verify that RabbitMQ is no longer needed, and end the migration. It cannot be rolled back afterward."""
 
     name = FINISH
     title = gettext_lazy("Finish migration")
-    parameter_model = TransferParameters
+    parameter_model = FinishParameters
 
-    def plan(
-        self, row: models.Cluster, cluster: Cluster, params: TransferParameters
-    ) -> Plan[TransferParameters]:
+    def plan(self, row: models.Cluster, cluster: Cluster, params: FinishParameters) -> Plan[FinishParameters]:
         comparison, state = Comparison(cluster, get_destination(row)), MigrationState(row)
         if pending := [vhost for vhost in comparison.vhosts if not state.is_migrated(vhost)]:
             refuse_if(
                 _("These virtual hosts are not migrated: %s. Migrate them first.") % format_names(pending)
             )
-        refuse_if(join_texts(" ", self.verify_result(cluster, params, {})))
+        refuse_if(join_texts(" ", _describe_obstacles(cluster)))
         lines = (*comparison.lines(), _("After this step, the migration cannot be rolled back."))
-        risks = tuple(Risk("loss", text) for text in comparison.describe_leftovers(is_temporary=False))
+        params = params.replace(rabbitmq=row.slug)
+        losses = (*comparison.describe_leftovers(is_temporary=False), *_describe_streams(cluster, params))
+        risks = tuple(Risk("loss", text) for text in losses)
         return Plan(lines, tuple(comparison.warnings()), params=params, risks=risks)
 
-    def steps(self, cluster: Cluster, job: Job[TransferParameters]) -> Generator[Step, None, dict[str, Any]]:
+    def steps(self, cluster: Cluster, job: Job[FinishParameters]) -> Generator[Step, None, dict[str, Any]]:
         comparison = Comparison(cluster, embedded_row().adapter())
         yield Step({}, note=_("Comparing the clusters"))
-        leftovers = comparison.describe_leftovers(is_temporary=False)
+        leftovers = (
+            *comparison.describe_leftovers(is_temporary=False),
+            *_describe_streams(cluster, job.params),
+        )
         return {"report": [*comparison.lines(), *leftovers, *comparison.warnings()]}
 
     def verify_result(
-        self, cluster: Cluster, params: TransferParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: FinishParameters, result: Mapping[str, Any]
     ) -> Iterator[str]:
-        vhosts = [vhost.name for vhost in cluster.administration().vhosts()]
-        return describe_obstacles(cluster, embedded_row().adapter(), vhosts, to_rabbitmq=False)
+        yield from _describe_obstacles(cluster)
+        # A stream can have received messages since the plan.
+        if refusal := risk_refusal(
+            (Risk("loss", text) for text in _describe_streams(cluster, params)), params
+        ):
+            yield refusal
 
     def summary(self, result: Mapping[str, Any]) -> str:
         return _("The migration is finished. You can shut RabbitMQ down.")

@@ -23,11 +23,11 @@ from brokers.features.migration.definitions import absent_items, returning_items
 from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
-from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
+from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, StreamCopy, embedded_row
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
 from brokers.features.migration.verification import describe_differences, describe_obstacles
 from brokers.features.moves import shovels as move_shovels
-from brokers.features.moves.execution import MAX_REPORTED_QUEUES
+from brokers.features.moves.execution import MAX_REPORTED_QUEUES, describe_incomplete_copies
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients
 from brokers.features.moves.shovels import MoveProgress, conflicting_move
@@ -306,11 +306,20 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             and (history.backlog or history.failure or queue.messages)
         ]
         rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
+        streams, short_copies = [], []
+        for queue in old.snapshot().queues:
+            if (history := histories.get(queue.key)) and history.stream_end is not None:
+                notices = list(describe_incomplete_copies(old, [queue], new))
+                streams.append(StreamCopy(queue.vhost, queue.name, history.stream_end, bool(notices)))
+                short_copies += notices
         return {
             "vhosts": params.vhosts,
             "cluster": new_row.name,
             "queues": rows[:MAX_RESULT_QUEUES],
-            "notices": [] if self.to_rabbitmq else list(describe_differences(old, new, params.vhosts)),
+            "streams": [stream._asdict() for stream in streams],
+            "notices": []
+            if self.to_rabbitmq
+            else [*describe_differences(old, new, params.vhosts), *short_copies],
         }
 
     def halt(self, cluster: Cluster, job: Job[AnyMigration]) -> None:
