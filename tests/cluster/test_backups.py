@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import socket
 import subprocess
 import sys
@@ -27,6 +28,7 @@ from brokers.embedded.engine.core.amqp.table import Table
 from brokers.embedded.engine.core.mqtt.topics import get_replicated_queue
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.backups import schedule, writer
+from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
@@ -111,6 +113,17 @@ def test_restore_keeps_the_messages_of_a_queue_with_the_name_of_an_mqtt_session(
     assert len(list(drain(cluster, full))) == 5
     bound = {item["destination"] for item in row.adapter().content().definitions()[1]["bindings"]}
     assert bound == {full, get_replicated_queue("empty") if is_from_rabbitmq else empty}
+
+
+@pytest.mark.parametrize("product", ["mqconsole", "RabbitMQ"])
+def test_only_a_definitions_file_of_rabbitmq_has_mqtt_sessions(
+    cluster: Cluster, row: Row, product: str
+) -> None:
+    name = "mqtt-subscription-tillqos1"
+    document = {"product_name": product, "queues": [{"vhost": "/", "name": name}]}
+    restore(row, import_definitions(row, json.dumps(document).encode()))
+    names = [queue["name"] for queue in row.adapter().content().definitions()[1]["queues"]]
+    assert names == [name if product == "mqconsole" else get_replicated_queue("till")]
 
 
 @pytest.mark.parametrize("is_declared_again", [False, True])
