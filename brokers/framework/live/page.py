@@ -8,6 +8,7 @@ language, time zone and visible queues. Nothing else in it may depend on the use
 from __future__ import annotations
 
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -304,6 +305,8 @@ class RecentActivity:
 
 MAX_CACHED_ROWS: Final = 6000
 """The maximum number of cached HTML table rows, about 2 KB each. The least recently used are evicted."""
+ROW_IDLE_TIMEOUT_S: Final = 300.0
+"""A row that is unused for this long is evicted. Otherwise the rows of deleted queues would fill the cache."""
 
 
 class RowCache:
@@ -315,7 +318,11 @@ class RowCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._rows: OrderedDict[Hashable, tuple[Any, SafeString]] = OrderedDict()
+        self._rows: OrderedDict[Hashable, tuple[Any, SafeString, float]] = OrderedDict()
+        """Each row's item, its HTML, and the monotonic time of its last use."""
+
+    def __len__(self) -> int:
+        return len(self._rows)
 
     def render(
         self,
@@ -334,14 +341,18 @@ class RowCache:
         cache_key = (template, context["cluster"].pk, current_locale(), variant, key)
         with self._lock:
             cached = self._rows.get(cache_key)
-            if cached is not None and cached[0] == item:
-                self._rows.move_to_end(cache_key)
-                return cached[1]
-        html = SafeString(render_to_string(template, {**context, name: item}))
+        if cached is not None and cached[0] == item:
+            html = cached[1]
+        else:
+            html = SafeString(render_to_string(template, {**context, name: item}))
         with self._lock:
-            self._rows[cache_key] = (item, html)
+            now = time.monotonic()
+            self._rows[cache_key] = (item, html, now)
             self._rows.move_to_end(cache_key)
-            if len(self._rows) > MAX_CACHED_ROWS:
+            while (
+                len(self._rows) > MAX_CACHED_ROWS
+                or next(iter(self._rows.values()))[2] < now - ROW_IDLE_TIMEOUT_S
+            ):
                 self._rows.popitem(last=False)
         return html
 
