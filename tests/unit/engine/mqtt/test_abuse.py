@@ -140,6 +140,25 @@ def test_the_subscriptions_of_a_session_are_checked_in_several_turns() -> None:
     assert deferrals.call_count >= 4
 
 
+def test_only_new_shared_subscriptions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, names = Node(), [f"$share/{number}/a" for number in range(6)]
+    connect(node, *names[:4])
+    monkeypatch.setattr(client, "MAX_SHARED_SUBSCRIPTIONS", 3)
+    connection = connect(node)
+
+    def subscribe(*filters: str) -> list[int]:
+        connection.receive(CODEC.subscribe(1, list(filters), 1), 0.0)
+        node.run_until_idle()
+        return list(b"".join(connection.take_output())[-len(filters) :])
+
+    assert connection.channel.consumers.keys() >= set(names[:4])
+    assert subscribe(names[4], names[0], "a") == [Reason.QUOTA_EXCEEDED, 1, 1]
+    send(node, connection, CODEC.unsubscribe(2, names[0]), CODEC.unsubscribe(3, names[1]))
+    assert subscribe(names[4], names[4], names[5]) == [1, 1, Reason.QUOTA_EXCEEDED]
+    stored = node.metadata.state.vhosts["/"].mqtt.subscriptions["c"]
+    assert {item.topic_filter for item in stored} == {"a", *names[2:5]}
+
+
 def test_a_large_fan_out_continues_only_after_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -15,7 +15,11 @@ from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.queue.entries import SETTLE
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue_protocol import messages as m
-from brokers.embedded.engine.core.queue_protocol.settlements import ACK_INTERVAL_MS, MAX_RUNS_PER_ENTRY
+from brokers.embedded.engine.core.queue_protocol.settlements import (
+    ACK_INTERVAL_MS,
+    MAX_RUNS_PER_ENTRY,
+    RETURNED_RUNS_PER_TIME_CHECK,
+)
 from brokers.embedded.engine.core.queue_protocol.stream import Start
 from tests.unit.engine.queue_protocol.test_confirmation import HEADER
 from tests.unit.engine.queue_protocol.test_expiry_and_limits import ACK, NODE, Queue
@@ -37,6 +41,18 @@ def test_expired_messages_are_dropped_incrementally() -> None:
     assert queue.ready == 9
     queue.run_until_idle()
     assert queue.ready == 0
+
+
+def test_scattered_messages_are_requeued_incrementally() -> None:
+    queue, count = with_expired_slice(Queue()), 3 * RETURNED_RUNS_PER_TIME_CHECK
+    queue.publish(*[b"a"] * 2 * count)
+    queue.consume(credit=2 * count)
+    queue.settle(ACK, *queue.delivered()[::2])
+    queue.leader.receive(NODE, m.Detach(1, 1, True))
+    queue.leader.pump(queue.now)
+    assert queue.ready == RETURNED_RUNS_PER_TIME_CHECK
+    queue.run_until_idle()
+    assert queue.ready == count
 
 
 def test_get_reaches_a_message_behind_expired_ones() -> None:

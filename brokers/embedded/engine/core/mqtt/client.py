@@ -40,6 +40,11 @@ MAX_FILTERS_PER_CHANGE = 64
 """More filters are committed in several steps, because each node applies a change without interruption."""
 MAX_PENDING_REPLIES = 32_768
 """Input waits while this many acknowledgements wait for a queue or for the session's record."""
+MAX_SHARED_SUBSCRIPTIONS = 1000
+"""The max shared subscriptions of a session. Each has its own consumer, and its own copy of every message.
+
+Only SUBSCRIBE checks this, so a session that already has more keeps them, and every replica can apply the log.
+"""
 MAX_SHARED_QOS: Final = 1
 """The max QoS of a shared subscription. Redelivery to another member is forbidden at QoS 2 (section 4.8.2)."""
 
@@ -611,6 +616,7 @@ class MqttFrontEnd:
         packet_id = reader.read_packet_id()
         properties = reader.read_properties((Property.SUBSCRIPTION_ID,)) if self.is_v5 else {}
         known = set(self.vhost.mqtt.get_subscriptions(self.session_id))
+        shared_count = len(self.deliveries.shared_subscriptions)
         reasons: list[int] = []
         added: list[Subscription] = []
         with_retained: list[Subscription] = []
@@ -618,11 +624,15 @@ class MqttFrontEnd:
             subscription = self._create_subscription(
                 topic_filter, options, properties.get(Property.SUBSCRIPTION_ID, 0)
             )
+            is_new_shared = topics.is_shared(topic_filter) and topic_filter not in known
             if not topics.is_valid_filter(topic_filter):
                 reasons.append(Reason.TOPIC_FILTER_INVALID)
             elif (yield from self._authorize(partial(self._check_subscription, subscription))):
                 reasons.append(Reason.NOT_AUTHORIZED)
+            elif is_new_shared and shared_count >= MAX_SHARED_SUBSCRIPTIONS:
+                reasons.append(Reason.QUOTA_EXCEEDED)
             else:
+                shared_count += is_new_shared
                 reasons.append(subscription.options & messages.QOS_MASK)
                 added.append(subscription)
                 # Retain Handling is 0 for always, 1 for new subscriptions, and 2 for never.

@@ -25,6 +25,8 @@ from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, is_di
 
 MAX_RETURNS_PER_ITERATION = 4096
 """Maximum number of messages requeued in one event loop iteration."""
+RETURNED_RUNS_PER_TIME_CHECK: Final = 128
+"""The messages of interleaved MQTT recipients are one range each, and a range costs far more than a message."""
 MAX_RUNS_PER_ENTRY: Final = 1024
 """Maximum number of position ranges in one log entry that removes messages."""
 ACK_INTERVAL_MS: Final = 20
@@ -184,7 +186,7 @@ class Settlements:
 
     def process_returns(self) -> bool:
         """Make returned messages ready again. Return whether work remains for another event loop iteration."""
-        budget = MAX_RETURNS_PER_ITERATION
+        budget, run_count = MAX_RETURNS_PER_ITERATION, 0
         while self.pending_returns and budget > 0:
             event, receiver, reason, runs = self.pending_returns[0]
             run = next(runs, None)
@@ -205,6 +207,9 @@ class Settlements:
                 if event is MessageEvent.RETURNED and self._limits.requeues_to_back:
                     for run in requeued:
                         self._dispatcher.pending_requeues_to_back.add(*run)
+            run_count += 1
+            if not run_count % RETURNED_RUNS_PER_TIME_CHECK and self._dispatcher.is_out_of_time():
+                break
         return bool(self.pending_returns)
 
     def take_return_entries(self, now: int) -> list[bytes]:
