@@ -15,6 +15,10 @@ _OWNER_TEXTS: Final = {
     "link": (_("link {name}"), _("Pause the link, or lower its prefetch count.")),
     "queue": (_("queue {name}"), _("Consume or purge the queue, or limit its length.")),
     "publishes": (_("uncommitted publishes in {vhost}"), _("Check for slow disks and lagging replicas.")),
+    "deliveries": (
+        _("pending deliveries in {vhost}"),
+        _("Check the node's CPU load, or use fewer consumers."),
+    ),
     "topology": (
         _("topology of virtual host {vhost}"),
         _("Delete unused queues and bindings, or set max-queues."),

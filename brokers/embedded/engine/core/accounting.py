@@ -12,8 +12,8 @@ from collections.abc import Callable
 from sys import getsizeof
 from typing import Final, Literal
 
-OwnerKind = Literal["connection", "link", "queue", "publishes", "topology", "connections"]
-"""The types of resource owner. ``publishes``, ``topology`` and ``connections`` exist once per virtual host."""
+OwnerKind = Literal["connection", "link", "queue", "publishes", "deliveries", "topology", "connections"]
+"""The types of resource owner. The last four exist once per virtual host."""
 
 BUFFER_KINDS: Final[tuple[OwnerKind, ...]] = ("connection", "link")
 """The owners whose memory the node can free by closing them. They count as one kind."""
@@ -28,8 +28,10 @@ EVICTION_FACTOR: Final = 32
 DELIVERY_COPIES: Final = 3
 """A large delivery waits until its virtual host has memory for this many copies of it."""
 MIN_WAITING_BYTES: Final = 2 << 20
-"""A large delivery does not wait if the virtual host's clients have less unread output than this."""
+"""Deliveries do not wait while their virtual host has less unread output and fewer pending bytes than this."""
 UNLIMITED: Final = 1 << 60
+NO_DELIVERIES: Final = -1
+"""The value of ``max_delivery_bytes`` at which small deliveries wait too. Release 0.9.0 treats it like 0."""
 RESERVATION_TTL_CHECKS: Final = 10
 """The number of periodic checks after which a memory reservation expires (about five seconds)."""
 BEFORE_LOGIN: Final = ""
@@ -87,6 +89,8 @@ class VhostUsage:
         self.consumer_count = 0
         self.output_size = 0
         """The part of ``size`` that clients are reading. Only this part is freed by waiting."""
+        self.pending_delivery_bytes = 0
+        """The deliveries that have reached this node, but not yet their connections."""
         self.shared_owners: dict[OwnerKind, Owner] = {}
         self._groups: dict[OwnerKind, OwnerGroup] = {}
 
@@ -108,9 +112,16 @@ class VhostUsage:
         return (VHOST_FACTOR * free - self.size) // (VHOST_FACTOR + 1)
 
     @property
+    def has_too_many_pending_deliveries(self) -> bool:
+        size = self.pending_delivery_bytes
+        return size > MIN_WAITING_BYTES and size > self.room // DELIVERY_COPIES
+
+    @property
     def max_delivery_bytes(self) -> int:
-        """The size above which a delivery waits until the connections have written their output."""
-        limit = self.room // DELIVERY_COPIES
+        """The size above which a delivery waits until the earlier ones are written, or ``NO_DELIVERIES``."""
+        if self.has_too_many_pending_deliveries:
+            return NO_DELIVERIES
+        limit = max(0, self.room // DELIVERY_COPIES)
         return limit if self.output_size > max(limit, MIN_WAITING_BYTES) else UNLIMITED
 
     def get_group(self, kind: OwnerKind) -> OwnerGroup:
@@ -178,7 +189,7 @@ class OwnerGroup:
 
 
 class Owner:
-    """A user of a resource: a connection, link or queue, or a virtual host's publishes, topology or sockets.
+    """A user of a resource: a connection, link or queue, or something that a virtual host has once.
 
     The holder of the resource reports its current total with ``resize``, so a missed call cannot leak.
     """

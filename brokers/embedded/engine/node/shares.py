@@ -100,7 +100,7 @@ class Shares:
         self._peer_reports: dict[int, tuple[object, SharesReport]] = {}
         """Each peer's latest report, which is valid for as long as the peer connection on which it arrived."""
         self._settled_bytes: int | None = None
-        """``memory.used`` at the last update, or None if publishes were in progress."""
+        """``memory.used`` at the last update, or None if publishes or deliveries were in progress."""
         queues.on_growth = self.update
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self._tick)
 
@@ -240,7 +240,8 @@ class Shares:
     def _tick(self) -> None:
         # An update visits every virtual host. While nothing changes, the one in ``check`` suffices.
         queues = self._queues
-        if queues.unmeasured or self.memory.used != self._settled_bytes or queues.publish_backlog.size:
+        is_busy = queues.unmeasured or queues.publish_backlog.size or queues.has_waiting_proxies
+        if is_busy or self.memory.used != self._settled_bytes:
             self.update()
 
     def update(self, *, is_forced: bool = False) -> None:
@@ -253,12 +254,15 @@ class Shares:
         for group in list(islice(unmeasured, MAX_MEASURED_QUEUES)):
             del unmeasured[group]
             self._measure_queue(group)
+        is_busy = backlog.size > 0
         for name, part in backlog.vhosts.items():
             # The queues of a fan-out share their unsent messages.
             unsent_bytes = min(part.size - part.sent_bytes, backlog.window_bytes)
             self.memory.get_shared_owner(name, "publishes").resize(part.sent_bytes + unsent_bytes)
+            self.memory.get_shared_owner(name, "deliveries").resize(part.usage.pending_delivery_bytes)
+            is_busy |= part.usage.pending_delivery_bytes > 0
         self.memory.find_largest()
-        self._settled_bytes = None if backlog.size else self.memory.used
+        self._settled_bytes = None if is_busy else self.memory.used
         self.is_disk_low = self.disk.capacity - self.disk.used < self._disk_margin_bytes
         queues = self._find_over_limit()
         if self.is_disk_low:
@@ -268,7 +272,7 @@ class Shares:
             {name: self.stored[name] for name in self._limits},
             self._find_disk_vhosts() if self.is_disk_low else {},
             {
-                name: max(0, size)
+                name: size
                 for name, usage in self.memory.vhosts.items()
                 if (size := usage.max_delivery_bytes) < self._max_message_bytes
             },

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from math import inf
+from unittest.mock import Mock
 
 import pytest
 
-from brokers.embedded.engine.core.accounting import MIN_WAITING_BYTES
+from brokers.embedded.engine.core.accounting import MIN_WAITING_BYTES, NO_DELIVERIES
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
@@ -16,8 +17,10 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.cluster import snapshots
+from brokers.embedded.engine.node.cluster.notices import SharesReport
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
+from brokers.embedded.engine.node.listeners.revocation import Revocation
 from tests.unit.engine.amqp.recording import handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
 
@@ -253,6 +256,78 @@ def test_large_messages_wait_only_for_output_that_a_client_is_reading(
         monkeypatch.setattr("brokers.embedded.engine.core.amqp.connection.READ_GRACE_S", 0)
         reader.socket.flush()
         await filler.expect(m.ConnectionUnblocked)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ending", ["delivered", "disconnected", "deleted"])
+@pytest.mark.parametrize("size", [200_000, 500_000])
+def test_held_deliveries_are_charged_and_limited(
+    run: Run, monkeypatch: pytest.MonkeyPatch, size: int, ending: str
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        node, count = broker.node, 12 * MIB // size
+        other, consumer, filler = await connect(broker, "other"), await connect(broker), await connect(broker)
+        for client in (consumer, other):
+            monkeypatch.setattr(client, "write", Mock())
+        await filler.call(m.QueueDeclare("q", durable=True))
+        for _ in range(count):
+            filler.send(publish(1, bytes(size)))
+            await filler.expect(m.BasicAck)
+        held = {consumer.socket.connection}
+        monkeypatch.setattr(Revocation, "admit_delivery", lambda _, item: item.channel.connection not in held)
+        consumer.send(*(m.BasicConsume("q", f"c{number}", no_ack=True) for number in range(count)))
+        group = node.metadata.state.queue("/", "q").group
+        await until(lambda: node.queues.proxies[group].held_messages)
+
+        other.send(m.QueueDeclare("q"), publish(1), m.BasicConsume("q", no_ack=True))
+        await until(lambda: other.socket.connection.counts.deliver and not node.queues.has_work())
+        leader, usage = node.queues.replicas[group].leader, node.queues.memory.account.get_usage("/")
+        assert leader is not None
+        assert leader.deliveries.delivered * size < 2 * MIN_WAITING_BYTES
+        owner = usage.account.get_shared_owner("/", "deliveries")
+        await until(lambda: owner.size > MIN_WAITING_BYTES and owner.size == usage.pending_delivery_bytes)
+        assert node.broker.shares._report.max_delivery_bytes == {"/": NO_DELIVERIES}
+
+        if ending == "deleted":
+            await filler.call(m.QueueDelete("q"))
+        elif ending == "disconnected":
+            consumer.socket.connection_lost(None)
+        else:
+            held.clear()
+            await until(lambda: consumer.socket.connection.counts.deliver == count)
+        await until(lambda: not owner.size and not node.broker.shares._report.max_delivery_bytes)
+        assert usage.pending_delivery_bytes == 0
+
+    run(scenario)
+
+
+def test_small_deliveries_wait_only_for_a_peer_that_has_too_many_pending(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, node, peer = await connect(broker), broker.node, 99
+        await check_confirmed(client, "q", is_durable=True)
+        leader = node.queues.replicas[node.metadata.state.queue("/", "q").group].leader
+        assert leader is not None
+        for limits, can_send in (
+            ({"/": 0}, True),
+            ({"/": NO_DELIVERIES}, False),
+            ({"a": NO_DELIVERIES}, True),
+        ):
+            node.broker.shares.on_peer_report(peer, SharesReport(max_delivery_bytes=limits))
+            assert leader.dispatcher.consumers.can_send_to(peer) is can_send
+
+    run(scenario)
+
+
+def test_a_lost_socket_frees_its_unsent_output_at_once(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        socket = (await connect(broker)).socket
+        socket.pause_writing()
+        socket.connection.write(bytes(2 * MIB))
+        socket.flush()
+        assert socket._backlog
+        socket.connection_lost(None)
+        assert not socket._backlog
 
     run(scenario)
 

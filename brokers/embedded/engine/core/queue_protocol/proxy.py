@@ -70,7 +70,7 @@ class QueueProxy:
         self.held_messages: deque[tuple[int, m.Message]] = deque()
         """Deliveries that the ``admit`` callback has not allowed yet, and messages that must not overtake them.
 
-        To the leader they are still in transit, so its credit bounds them and none of them is settled.
+        To the leader they are still in transit, so none of them is settled. They count as pending deliveries.
         """
         self.send = send
         self._request_flush = mark
@@ -165,6 +165,7 @@ class QueueProxy:
             or not self.consumers.is_admitted(message)
         ):
             self.held_messages.append((node, message))
+            self.count_pending(message, 1)
         else:
             part, handler = _HANDLERS[type(message)]
             handler(part(self), node, message)
@@ -175,11 +176,23 @@ class QueueProxy:
             if not self.consumers.is_admitted(self.held_messages[0][1]):
                 return False
             node, message = self.held_messages.popleft()
+            self.count_pending(message, -1)
             part, handler = _HANDLERS[type(message)]
             handler(part(self), node, message)
             if self._is_out_of_time():
                 break
         return True
+
+    def count_pending(self, message: m.Message, sign: int) -> None:
+        """Add a waiting delivery to its virtual host's pending deliveries (``sign`` 1), or remove it (-1)."""
+        if isinstance(message, (m.Deliver, m.GetResponse)):
+            usage = self.publishes.backlog.usage
+            for piece in message.pieces:
+                usage.pending_delivery_bytes += sign * len(piece[3])
+
+    def _drop_held_messages(self) -> None:
+        while self.held_messages:
+            self.count_pending(self.held_messages.pop()[1], -1)
 
     def _follows_deliveries(self, message: m.Message) -> bool:
         if isinstance(message, m.QueryResponse):
@@ -190,7 +203,7 @@ class QueueProxy:
         if message.term < self.term:
             return
         # Held-back deliveries are not reported as unacked, so the leader sends them again, as if lost in transit.
-        self.held_messages.clear()
+        self._drop_held_messages()
         self.send_buffered()
         self.leader = node
         self.crashed = False
@@ -223,7 +236,7 @@ class QueueProxy:
         self.crashed = crashed
         self.is_deleted = not crashed
         self.publishes.on_queue_closed(lost)
-        self.held_messages.clear()
+        self._drop_held_messages()
         canceled = self.consumers.detach_all()
         self.settlements.on_queue_closed()
         self.consumers.end_gets()

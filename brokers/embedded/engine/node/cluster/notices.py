@@ -29,7 +29,10 @@ class SharesReport(msgspec.Struct):
     disk_vhosts: dict[str, bool] = {}
     """The virtual hosts that may store nothing more. True if that includes copies of internal messages."""
     max_delivery_bytes: dict[str, int] = {}
-    """The virtual hosts whose consumers on this node cannot take a message of every size now."""
+    """The virtual hosts whose consumers on this node cannot take a message of every size now.
+
+    Each has its value of ``VhostUsage.max_delivery_bytes``.
+    """
 
 
 class StatisticsReport(msgspec.Struct):

@@ -164,6 +164,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
+        self._backlog.clear()  # ``unsent_bytes`` no longer counts it, and the release may have to wait.
+        self._backlog_bytes = 0
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self.connection.suspend_deliveries()

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 
 from brokers.embedded.engine.control.rows import LeaderChange
-from brokers.embedded.engine.core.accounting import UNLIMITED
+from brokers.embedded.engine.core.accounting import NO_DELIVERIES, UNLIMITED
 from brokers.embedded.engine.core.amqp.limits import LARGE_BYTES
 from brokers.embedded.engine.core.client import ClientConsumer
 from brokers.embedded.engine.core.formats import check_format
@@ -164,9 +164,10 @@ class Queues:
         self._leadership_checks = LeadershipChecks(self.schedule_group)
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
-        self._inbox: WorkList[tuple[int, m.Message]] = WorkList(
+        self._inbox: WorkList[tuple[QueueProxy | None, m.Message]] = WorkList(
             monotonic, lambda item: self._vhost_of(item[1].group)
         )
+        """The messages that this node has sent to itself, each with the proxy that has counted it as pending."""
         self._loopback = Loopback()
         """Large publish batches for local leaders, and the messages that must follow them."""
         self._is_loopback_busy = False
@@ -312,6 +313,11 @@ class Queues:
                 break
         self.has_held_deliveries = bool(waiting)
 
+    @property
+    def has_waiting_proxies(self) -> bool:
+        """True if a proxy holds deliveries back, for lack of time or for a permission check."""
+        return self.has_held_deliveries or bool(self._proxies_awaiting_admission)
+
     def retry_admission(self) -> None:
         """Let the next turn retry the deliveries that wait for a permission check. Called on every tick."""
         if self._proxies_awaiting_admission:
@@ -349,7 +355,10 @@ class Queues:
             self._loopback.put(encode(message), message.group)
             self._is_loopback_busy = True
         else:
-            self._inbox.items.append((self._me, message))
+            proxy = None if type(message) in _LEADER_MESSAGES else self.proxies.get(message.group)
+            if proxy is not None:
+                proxy.count_pending(message, 1)
+            self._inbox.items.append((proxy, message))
         self._wake()
 
     def receive(self, node: int, frame: bytes, rest: bytes) -> None:
@@ -654,11 +663,15 @@ class Queues:
         """Return whether ``node`` can accept more deliveries. If not, the queue resumes delivering when it can."""
         state = replica.state
         # A consumer's window admits one message of any size, so many consumers could exhaust the memory.
-        is_full = state.bytes > LARGE_BYTES * state.messages and state.bytes > state.messages * (
-            self.memory.account.get_usage(vhost).max_delivery_bytes
-            if node == self._me
-            else self.max_delivery_bytes.get((node, vhost), UNLIMITED)
-        )
+        is_large = state.bytes > LARGE_BYTES * state.messages
+        max_bytes = UNLIMITED
+        if node == self._me:
+            usage = self.memory.account.get_usage(vhost)
+            if is_large or usage.has_too_many_pending_deliveries:
+                max_bytes = usage.max_delivery_bytes
+        elif self.max_delivery_bytes:
+            max_bytes = self.max_delivery_bytes.get((node, vhost), UNLIMITED)
+        is_full = max_bytes == NO_DELIVERIES or (is_large and state.bytes > state.messages * max_bytes)
         if not is_full and (node == self._me or not self._peers.is_backlogged(node, DELIVERY)):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(replica.group)
@@ -834,8 +847,10 @@ class Queues:
     def dispatch_local(self) -> None:
         """Pass on the messages between this node's proxies and its own leaders, for one time slice."""
         if self._inbox:
-            for node, message in self._inbox.take():
-                self._dispatch(node, message)
+            for proxy, message in self._inbox.take():
+                if proxy is not None:
+                    proxy.count_pending(message, -1)
+                self._dispatch(self._me, message)
 
     def turn(self) -> bool:
         """Deliver the queue messages sent within this node, and run the scheduled leaders.
