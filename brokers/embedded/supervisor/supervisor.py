@@ -40,11 +40,14 @@ class Supervisor:
     def report(self, text: str) -> None:
         """Show a message to the operator and write it to the log."""
         self._log.write_line(text)
-        self._report(text)
+        self.report_unlogged(text)
 
     def report_unlogged(self, text: str) -> None:
         """Show a message to the operator without logging it, because it may contain a secret."""
-        self._report(text)
+        try:
+            self._report(text)
+        except OSError as error:  # A full disk or a closed pipe must not end the supervision.
+            self._log.write_line(f"cannot write to standard output: {error}")
 
     def handle_signals(self) -> None:
         """Install handlers: the first SIGINT, SIGTERM or SIGHUP requests a stop, the second forces it."""

@@ -46,12 +46,16 @@ async def wait_until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-def run(tmp_path: Path, scenario: Callable[[Supervisor], Awaitable[None]]) -> list[str]:
+def run(
+    tmp_path: Path,
+    scenario: Callable[[Supervisor], Awaitable[None]],
+    report: Callable[[str], None] | None = None,
+) -> list[str]:
     """Run ``scenario`` under a supervisor and return the supervisor's output lines."""
     output: list[str] = []
 
     async def run_with_timeout() -> None:
-        supervisor = Supervisor(tmp_path, output.append)
+        supervisor = Supervisor(tmp_path, report or output.append)
         try:
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 await scenario(supervisor)
@@ -77,6 +81,18 @@ def test_crashed_program_is_restarted(tmp_path: Path) -> None:
     assert output[0].startswith("node1 was killed by SIGKILL after ")
     assert output[0].endswith("restarting in 0.25 s")
     assert output[1].startswith("node1 restarted (pid ")
+
+
+def test_process_is_restarted_if_the_output_cannot_be_written(tmp_path: Path) -> None:
+    def report(text: str) -> None:
+        raise BrokenPipeError
+
+    async def scenario(supervisor: Supervisor) -> None:
+        child = await supervisor.start(script("node1", "raise SystemExit(3)"))
+        await wait_until(lambda: child.crash_count >= 2)
+
+    run(tmp_path, scenario, report)
+    assert "cannot write to standard output" in (tmp_path / "supervisor.log").read_text()
 
 
 @pytest.mark.integration
