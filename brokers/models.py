@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from types import MappingProxyType
 from typing import Any
 
@@ -29,6 +30,7 @@ from brokers.adapters.types import Queue
 from brokers.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
 from brokers.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
 from brokers.db.encrypted_fields import EncryptedJSONField
+from brokers.db.leases import MAX_CLOCK_SKEW
 from brokers.db.name_fields import EscapedJSONField, NameField, TranslatableTextField
 from brokers.patterns.wildcards import matcher, matches_wildcard
 from brokers.permissions.authorization import (
@@ -154,6 +156,11 @@ class ClusterQuerySet(models.QuerySet["Cluster"]):
         return [cluster for cluster in clusters if cluster.scope.patterns]
 
 
+def latest_plausible_time() -> datetime:
+    """Return the time after which a backup's date shows that a clock was, or is, wrong."""
+    return timezone.now() + MAX_CLOCK_SKEW
+
+
 class Cluster(models.Model):
     """A broker cluster that this console operates."""
 
@@ -238,11 +245,14 @@ class Cluster(models.Model):
         """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
         Partial or damaged ones, the demo's, and the by-products of other operations must not silence the alerts.
-        Neither must a selective backup, which has only some queues or only the definitions.
+        Neither must a selective backup, which has only some queues or only the definitions, or one
+        that a wrong clock has dated in the future.
         """
         scope = Q() if include_selective else Q(operation=None) | Q(operation__params__queues=None)
         return (
-            self.backups.filter(scope, completed__isnull=False, partial=False, problem="", damage="")
+            self.backups.filter(
+                scope, completed__lte=latest_plausible_time(), partial=False, problem="", damage=""
+            )
             .exclude(name__in=Demo.objects.values("backup_name"))
             .exclude(operation__kind="restore-queue")
             .exclude(name__contains=Backup.STRANDED_MARKER)

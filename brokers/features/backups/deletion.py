@@ -10,7 +10,7 @@ from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
 from brokers.features.backups.integrity import check_backups, verify_newest
-from brokers.models import Backup, BackupSchedule, Operation
+from brokers.models import Backup, BackupSchedule, Operation, latest_plausible_time
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -21,7 +21,8 @@ READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "standby-rejoin", 
 
 def prune(schedule: BackupSchedule) -> None:
     """Delete expired scheduled backups and the remains of failed or canceled ones."""
-    completed = schedule.cluster.backups.filter(completed__isnull=False, scheduled=True)
+    # A backup with a date in the future would displace all that are created until then.
+    completed = schedule.cluster.backups.filter(completed__lte=latest_plausible_time(), scheduled=True)
     limits = schedule.keep_last, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly
     to_delete = expired(completed.all(), *limits)
     if to_delete:

@@ -22,7 +22,7 @@ from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import OperationType, Plan
-from brokers.models import Backup, BackupSchedule, Cluster, Operation
+from brokers.models import Backup, BackupSchedule, Cluster, Operation, latest_plausible_time
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext as _
 
@@ -37,7 +37,7 @@ def tick(now: datetime | None = None) -> None:
     """Start due backups and verifications, prune backups, and check the stored files. Called every minute."""
     now = now or timezone.now()
     for backup_schedule in BackupSchedule.objects.filter(enabled=True).select_related("cluster"):
-        if backup_schedule.due <= now:
+        if backup_schedule.due <= now or _was_advanced_by_wrong_clock(backup_schedule, now):
             _start_due_backup(backup_schedule, now)
         if backup_schedule.verify:
             _start_verification(backup_schedule.cluster)
@@ -78,13 +78,21 @@ def recovery_point(cluster: Cluster) -> datetime | None:
     return None if latest is None else latest.cut
 
 
+def _was_advanced_by_wrong_clock(backup_schedule: BackupSchedule, now: datetime) -> bool:
+    started = backup_schedule.cluster.operations.filter(kind=BackUp.name, params__scheduled=True)
+    last = started.order_by("pk").last()
+    is_far_ahead = backup_schedule.due > now + timedelta(minutes=backup_schedule.every)
+    return is_far_ahead and last is not None and last.created > latest_plausible_time()
+
+
 def _start_due_backup(backup_schedule: BackupSchedule, now: datetime) -> None:
-    missed = int((now - backup_schedule.due) / timedelta(minutes=backup_schedule.every))
+    # The count is negative if a wrong clock has advanced the due time.
+    missed = (now - backup_schedule.due) // timedelta(minutes=backup_schedule.every)
     next_due = backup_schedule.due + timedelta(minutes=backup_schedule.every) * (missed + 1)
     # Compare-and-set: if two schedulers run at once, only one updates the row.
     if not BackupSchedule.objects.filter(pk=backup_schedule.pk, due=backup_schedule.due).update(due=next_due):
         return
-    if missed:
+    if missed > 0:
         logger.warning(
             "%d scheduled backups of %s were missed since %s",
             missed,

@@ -50,6 +50,7 @@ class Downsampler:
         """Downsample all time ranges that are complete at ``now``. Return the number of blocks written."""
         count = 0
         complete_until = now - MAX_WRITE_DELAY_S
+        self._rewind_progress(now)
         for fine, tier in pairwise(TIERS):
             collection = Collection.objects.get(cluster_id=self._cluster_id)
             start = self._next_block_start(fine, tier, collection.rolled_up_until.get(str(tier.step)))
@@ -67,6 +68,14 @@ class Downsampler:
                 self._save_progress("rolled_up_until", tier, rolled_until)
             complete_until = min(complete_until, rolled_until)
         return count
+
+    def _rewind_progress(self, now: float) -> None:
+        """Undo the progress that a clock has made while it was ahead. New samples would be skipped otherwise."""
+        collection = Collection.objects.get(cluster_id=self._cluster_id)
+        for field in ("rolled_up_until", "deleted_until"):
+            for tier in TIERS:
+                if getattr(collection, field).get(str(tier.step), 0) > now:
+                    self._save_progress(field, tier, tier.floor(now - MAX_WRITE_DELAY_S))
 
     def _next_block_start(self, fine: Tier, tier: Tier, rolled_until: int | None) -> int | None:
         """Return the start of the next time range, from ``rolled_until`` on, that has data to downsample."""

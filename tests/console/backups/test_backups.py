@@ -365,6 +365,25 @@ def test_definitions_download_reports_an_unavailable_cluster(
     assert "no node answers" in operator.get(f"{BACKUPS_URL}definitions/", follow=True).content.decode()
 
 
+def test_schedule_recovers_from_a_clock_that_was_ahead(row: Cluster, content: FakeContent) -> None:
+    now = timezone.now()
+    wrong_time = now + timedelta(days=30)
+    keep_one = {"keep_last": 1, "keep_daily": 0, "keep_weekly": 0, "keep_monthly": 0}
+    backup_schedule = BackupSchedule.objects.create(cluster=row, every=60, due=now, verify=False, **keep_one)
+    schedule.tick(wrong_time)
+    run_to_success(Operation.objects.get(state="confirmed"))
+    Operation.objects.update(created=wrong_time)
+    Backup.objects.update(created=wrong_time, cut=wrong_time, completed=wrong_time)
+    assert schedule.recovery_point(row) is None
+
+    schedule.tick()
+    run_to_success(Operation.objects.get(state="confirmed"))
+    schedule.tick()
+    backup_schedule.refresh_from_db()
+    assert backup_schedule.due == now + timedelta(hours=1)
+    assert (Operation.objects.count(), Backup.objects.count(), row.complete_backups().count()) == (2, 2, 1)
+
+
 def test_schedule_starts_and_prunes_backups(row: Cluster, content: FakeContent) -> None:
     now = timezone.now()
     backup_schedule = BackupSchedule.objects.create(

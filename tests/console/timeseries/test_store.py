@@ -13,7 +13,7 @@ import pytest
 
 from brokers.adapters.types import Queue
 from brokers.models import Backup, BackupSchedule, Cluster
-from monitoring.models import Block, Series
+from monitoring.models import Block, Collection, Series
 from monitoring.timeseries import backups, store
 from monitoring.timeseries.collector import downsampling, lease
 from monitoring.timeseries.collector.sampler import ClusterSample
@@ -233,7 +233,7 @@ def test_elections_are_a_rate(row: Cluster) -> None:
 
 
 def test_backup_metrics(row: Cluster) -> None:
-    now = 1_800_000_000.0
+    now = float(START)
 
     def seconds_ago(seconds: float) -> datetime:
         return datetime.fromtimestamp(now - seconds, UTC)
@@ -275,3 +275,15 @@ def test_all_queues_are_read_with_few_queries(row: Cluster, django_assert_max_nu
     collector.run(START, START + 60, lambda at: tuple(replace(ready(f"q{n}", at % 7 + n)) for n in range(20)))
     with django_assert_max_num_queries(12):  # type: ignore[operator]  # pytest-django's fixture
         store.window(row.pk, "queue", ["ready", "depth"], START, START + 60, 10)
+
+
+def test_history_resumes_after_a_clock_was_ahead(row: Cluster) -> None:
+    collector = ManualCollector(row)
+    collector.downsample(START + 2 * DAY_S)
+    collector.downsample(START)
+    collector.run(START, START + 1200, lambda at: (queue("q", ready=at % 7),), every=2)
+    collector.downsample(START + 2000)
+    for width in (1, 10):
+        (part,) = store.plan_tiers(Collection.objects.get(), START, START + 1200, width)
+        assert part.tier.step == width
+        assert Block.objects.filter(tier=width).exists()
