@@ -507,6 +507,28 @@ def test_restricted_cookie_does_not_open_a_node(
     assert any("full access" in warning for warning in upgraded.warnings)
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "is_restricted"),
+    [
+        ("rabbitmq-env.conf", 'SERVER_ADDITIONAL_ERL_ARGS="-proto_dist inet_tls"', True),
+        ("rabbitmq-env.conf", "export ERL_EPMD_ADDRESS=localhost", True),
+        ("rabbitmq-env.conf", "# ERL_EPMD_ADDRESS=127.0.0.1\nERL_EPMD_ADDRESS=0.0.0.0", False),
+        (
+            "rabbitmq-env.conf",
+            'SERVER_ERL_ARGS="-kernel inet_dist_use_interface {0,0,0,0} -kernel a 1"',
+            False,
+        ),
+        ("advanced.config", "[{kernel, [{inet_dist_use_interface, {0,0,0,0,0,0,0,1}}]}].", True),
+        ("advanced.config", "[{kernel, [{inet_dist_use_interface, {0,0,0,0}}]}].", False),
+    ],
+)
+def test_restrictions_of_the_cookie_are_found_in_other_files(
+    tmp_path: Path, name: str, text: str, is_restricted: bool
+) -> None:
+    configuration = load(tmp_path, text, name, MQ_CONTAINER="yes", RABBITMQ_ERLANG_COOKIE="secret")
+    assert ("ACCEPT_COOKIE" in values(configuration)) is is_restricted
+
+
 def test_distribution_on_all_addresses_does_not_restrict_the_cookie(tmp_path: Path) -> None:
     environment = {"MQ_CONTAINER": "yes", "RABBITMQ_SERVER_ERL_ARGS": "-proto_dist inet6_tcp -setcookie c"}
     assert "ACCEPT_COOKIE" not in values(

@@ -73,8 +73,9 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
         configuration.settings[_PROMETHEUS_PORT] = Setting("0", (origin,))
     derived = {name: setting.value for name, setting in configuration.settings.items()}
     try:
-        if restriction := protect_cookie(context, derived, home):
+        if restriction := protect_cookie(context, derived, sources.unread_files, home):
             configuration.settings["MQ_ACCEPT_COOKIE"] = Setting("no", (restriction,))
+            configuration.settings.pop("MQ_JOIN_SECRET_FILE", None)  # It is the cookie's file.
     except ConfigError as error:
         configuration.errors.append(str(error))
     if env.MQ_CONTAINER:

@@ -25,8 +25,19 @@ _LOCAL_HOSTS: Final = ("", "localhost", "127.0.0.1")
 _KUBERNETES_KEYS: Final = tuple(
     f"cluster_formation.k8s.{name}" for name in ("hostname_suffix", "service_name", "address_type", "host")
 )
-_ALL_INTERFACES: Final = ("0.0.0.0", "::")  # noqa: S104  Compared, not bound.
-_RESTRICTING_ARGUMENT: Final = re.compile(r"inet_dist_use_interface|-proto_dist\s+\S*tls")
+_ERLANG_VARIABLES: Final = (
+    *erlang_arguments.VARIABLES,
+    "ERL_FLAGS",
+    "ERL_AFLAGS",
+    "ERL_ZFLAGS",
+    "ERL_EPMD_ADDRESS",
+)
+_RESTRICTION: Final = re.compile(
+    r"-proto_dist\s+\S*tls"
+    # An address of only zeros, such as {0,0,0,0} or ::, means all interfaces.
+    r"|(?:inet_dist_use_interface|distribution\.listener\.interface)(?=[\W0]*(?:[1-9]|f[\da-f]{3}:))"
+    r"|ERL_EPMD_ADDRESS(?==[\"']?[0.:]*[1-9a-z$])"
+)
 
 
 def _backend(context: Context) -> str:
@@ -143,18 +154,26 @@ def _erlang_cookie(entries: Sequence[Entry], context: Context) -> str | None:
     return str(cookie) if os.path.isfile(cookie) else None
 
 
-def _find_distribution_restrictions(context: Context) -> Iterator[Entry]:
+def _find_distribution_restrictions(context: Context, shell_files: Sequence[Path]) -> Iterator[Entry]:
     """Yield the settings with which RabbitMQ limits who can use the Erlang cookie."""
-    entries = context.find("distribution.listener.interface", "kernel.inet_dist_use_interface*")
-    yield from (entry for entry in entries if entry.value not in _ALL_INTERFACES)
-    for variable in erlang_arguments.VARIABLES:
-        if argument := _RESTRICTING_ARGUMENT.search(context.env.values.get(variable, "")):
-            yield Entry(argument[0], "", variable, Path())
-    if (address := context.env.values.get("ERL_EPMD_ADDRESS")) and address not in _ALL_INTERFACES:
-        yield Entry("ERL_EPMD_ADDRESS", address, "environment", Path())
+    for entry in context.find("distribution.listener.interface", "kernel.inet_dist_use_interface*"):
+        if _RESTRICTION.search(f"{entry.key} {entry.value}"):
+            yield entry
+    lines = [(name, f"{name}={context.env.values.get(name, '')}") for name in _ERLANG_VARIABLES]
+    lines += [(str(path), line) for path in shell_files for line in _read_shell_lines(path)]
+    for origin, line in lines:
+        if restriction := _RESTRICTION.search(line):
+            yield Entry(restriction[0], "", origin, Path())
 
 
-def protect_cookie(context: Context, derived: Mapping[str, str], home: Path) -> Entry | None:
+def _read_shell_lines(path: Path) -> list[str]:
+    text = path.read_text(errors="replace") if os.access(path, os.R_OK) else ""
+    return [line for line in text.splitlines() if not line.lstrip().startswith("#")]
+
+
+def protect_cookie(
+    context: Context, derived: Mapping[str, str], shell_files: Sequence[Path], home: Path
+) -> Entry | None:
     """Return the setting because of which the Erlang cookie must not open this node, if there is one.
 
     Such a setting is not enforced here, and the cookie behind it may be public. A new node that needs the cookie
@@ -163,7 +182,7 @@ def protect_cookie(context: Context, derived: Mapping[str, str], home: Path) -> 
     env = context.env
     if env.MQ_ACCEPT_COOKIE or env.MQ_JOIN_SECRET_FILE or not read_cookie(env):
         return None
-    if (entry := next(_find_distribution_restrictions(context), None)) is None:
+    if (entry := next(_find_distribution_restrictions(context, shell_files), None)) is None:
         return None
     problem = "is not enforced, so the Erlang cookie alone would give full access"
     if env.MQ_PEERS or "MQ_PEERS" in derived:
