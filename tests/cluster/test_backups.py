@@ -31,6 +31,8 @@ from brokers.features.backups import schedule, writer
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.restore_definitions import DefinitionsToRestore, RestoreParameters
+from brokers.features.backups.operations.restore_queue import NO_RENAMING
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Plan
@@ -87,6 +89,17 @@ def drain(cluster: Cluster, queue: str) -> Iterator[tuple[Any, bytes]]:
             if method is None:
                 return
             yield properties, body
+
+
+def test_restore_denies_the_topics_of_an_unsupported_permission(cluster: Cluster, row: Row) -> None:
+    permission = {"user": "guest", "vhost": "/", "exchange": "amq.topic", "write": r"(a)\1", "read": "a"}
+    content, params = row.adapter().content(), RestoreParameters(backup="upload")
+    saved = {"topic_permissions": [permission]}
+    DefinitionsToRestore(content, saved, [], NO_RENAMING, params, is_selective=False).create(
+        grants_access=True
+    )
+    assert content.definitions()[1]["topic_permissions"] == [{**permission, "write": "^$", "read": "^$"}]
+    cluster.control.call("delete_topic_permissions", {"user": "guest", "vhost": "/", "exchange": "amq.topic"})
 
 
 @pytest.mark.parametrize("is_from_rabbitmq", [False, True])

@@ -27,9 +27,11 @@ def block_has_routing_headers(block: MessageBlock) -> bool:
     return any(has_routing_headers(properties_of(header)) for header in iter_content_headers([block]))
 
 
-def starts_federation(definition: Mapping[str, Any] | None) -> bool:
+def starts_federation(definition: object) -> bool:
     """Return whether a policy definition starts links, which consume with the credentials of their upstreams."""
-    return any(name.startswith("federation-upstream") for name in definition or ())
+    return isinstance(definition, Mapping) and any(
+        name.startswith("federation-upstream") for name in definition
+    )
 
 
 def forwards_messages(settings: Mapping[str, Any] | None) -> bool:

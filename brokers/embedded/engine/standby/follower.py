@@ -472,6 +472,7 @@ class Follower(SiteComponent):
                 for command in retire(queue, *successors.get(group, (0, "")), rolled_back)
             ]
             self._needs_definitions = True  # A virtual host can be deleted once it has no queues.
+            self._definitions.applied_checkpoints = None  # A replaced queue loses those of its stream copies.
             if failures := await self._definitions.commit(pending):
                 raise conflict(f"cannot replace the standby's queues: {failures[0]}")
             self._obsolete = {group: found for group, found in self._obsolete.items() if group not in due}

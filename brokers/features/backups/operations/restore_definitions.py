@@ -215,9 +215,14 @@ class DefinitionsToRestore:
     def create(self, *, grants_access: bool) -> dict[Item, str]:
         """Create the missing definitions. Return the reason for each one that was not created."""
         reason = _("it was deleted after the plan was confirmed")
-        denied = {item: reason for item in self.creatable if is_access_grant(item) and not grants_access}
+        # Without its topic permission, a user would be unrestricted. The cluster rejects it, and denies the topics.
+        restrictions = [
+            omitted.item for omitted in self.omissions if omitted.item.section == "topic_permissions"
+        ]
+        items = [*self.creatable, *restrictions]
+        denied = {item: reason for item in items if is_access_grant(item) and not grants_access}
         rejected = self._content.import_definitions(
-            definitions_of(item for item in self.creatable if item not in denied)
+            definitions_of(item for item in items if item not in denied)
         )
         return denied | {
             omission.item: omission.reason for omission in self.omissions + rejected if omission.is_whole

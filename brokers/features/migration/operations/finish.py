@@ -18,6 +18,7 @@ from brokers.features.migration.verification import (
     describe_obstacles,
     describe_stream_risks,
 )
+from brokers.features.moves.execution import describe_incomplete_copies
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.parameters import Internal, TransferParameters
@@ -60,6 +61,8 @@ class Comparison:
 
     def warnings(self) -> Iterator[str]:
         yield from describe_differences(self._rabbitmq, self._embedded)
+        # Offsets do not show that a copy was deleted and declared again.
+        yield from describe_incomplete_copies(self._rabbitmq, self._queues, self._embedded)
         yield from self.describe_leftovers(is_temporary=True)
 
     def describe_leftovers(self, *, is_temporary: bool) -> Iterator[str]:

@@ -105,7 +105,7 @@ class ShovelDefinition(_Definition, frozen=True, kw_only=True):
 
     @property
     def reads_whole_stream(self) -> bool:
-        is_from_first = self.src_consumer_args.get("x-stream-offset") == "first"
+        is_from_first = self.src_consumer_args == {"x-stream-offset": "first"}
         return is_from_first and self.src_queue is not None and self.src_delete_after == "never"
 
     @property
