@@ -140,6 +140,7 @@ def options(rabbit: RabbitCluster, settings: Any) -> dict[str, Any]:
         "user": "guest",
         "password": "guest",
         "amqp": [f"amqp://127.0.0.1:{port}" for port in rabbit.ports],
+        "pause_secret": "secret",
     }
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from brokers.adapters.control.calls import Call, ControlCalls, queue_params
-from brokers.adapters.definition_items import Item, Omission, missing_password, unsupported_setting
+from brokers.adapters.definition_items import Item, Omission, items_of, missing_password, unsupported_setting
 from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
 from brokers.adapters.interfaces.content import (
     DELAYED,
@@ -24,9 +24,9 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.links.definitions import parse_link
+from brokers.embedded.engine.core.links.definitions import parse_link, parse_shovel, parse_uris
 from brokers.embedded.engine.core.metadata import passwords
-from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
+from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, SHOVEL, default_vhost
 from brokers.embedded.engine.core.metadata.policies import check_limits, check_policy
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
 from brokers.embedded.engine.core.routing.patterns import check_pattern
@@ -65,7 +65,7 @@ class EmbeddedContent(ControlCalls, Content):
         topic_exchanges = {item for item in items if item.section == "exchanges" and item["type"] == "topic"}
         for item in items:
             try:
-                reason = _rejection(item)
+                reason = _rejection(item) or _describe_unchecked_access(item)
                 if item.ends and (item["source"] == "amq.topic" or item.ends[0] in topic_exchanges):
                     check_binding_key(item["routing_key"])
             except AmqpError as error:
@@ -85,6 +85,13 @@ class EmbeddedContent(ControlCalls, Content):
 
     def import_definitions(self, definitions: Definitions) -> list[Omission]:
         rejected, definitions = [], self.adapt_definitions(definitions)
+        parameters = []
+        for item in items_of(definitions, "parameters"):
+            if reason := _describe_unchecked_access(item):
+                rejected.append(Omission(item, reason))
+            else:
+                parameters.append(item.row)
+        definitions = {**definitions, "parameters": parameters}
         for section in SECTIONS:
             rows = definitions.get(section, ())
             for first in range(0, len(rows), IMPORT_BATCH_SIZE):
@@ -149,6 +156,29 @@ class EmbeddedContent(ControlCalls, Content):
         if leader is None:
             raise TemporarilyUnavailable(f"queue {queue[1]!r} in vhost {queue[0]!r} has no leader")
         return str(leader)
+
+
+def _describe_unchecked_access(item: Item) -> str:
+    """Return why a shovel could use a virtual host that its author cannot, or an empty string.
+
+    If a URI has a host, RabbitMQ checks its password instead of the author's access. With the protocol ``local``,
+    this broker ignores both the host and the password, and a shovel without an owner may use any virtual host.
+    """
+    if not item.is_link or item["component"] != SHOVEL or item["owner"]:
+        return ""
+    try:
+        shovel = parse_shovel(item["value"])
+    except ValueError:
+        return ""  # The broker rejects it.
+    ends = ((shovel.src_protocol, shovel.src_uri), (shovel.dest_protocol, shovel.dest_uri))
+    for uri in (uri for protocol, uris in ends if protocol == "local" for uri in parse_uris(uris)):
+        if uri.host and (vhost := uri.vhost or default_vhost(SHOVEL, item["vhost"])) != item["vhost"]:
+            text = _(
+                "it would use virtual host %s without a password; if that is intended, remove the host from its "
+                "URI with the protocol local"
+            )
+            return text % vhost
+    return ""
 
 
 def _rejection(item: Item) -> str:

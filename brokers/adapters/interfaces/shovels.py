@@ -151,6 +151,10 @@ class Shovels(ABC):
     def is_paused(self, key: LinkKey) -> bool:
         return False
 
+    def describe_invalid_pause(self, key: LinkKey) -> str:
+        """Return instructions if a link looks paused but ``set_paused`` rejects it, or ""."""
+        return ""
+
     def start(self, vhost: str, name: str, route: ShovelRoute) -> None:
         """Start a shovel that runs until it is stopped, even across restarts."""
         # A URI without a host refers to the local cluster and needs no password.

@@ -44,6 +44,7 @@ from brokers.adapters.rabbitmq.dead_letters.summary import SummaryCache
 from brokers.adapters.rabbitmq.health import HealthChecks
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX as HISTORY_PREFIX
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.membership import MEMBERSHIP_QUERY, with_current_members, with_raft_status
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
@@ -133,6 +134,7 @@ class RabbitMQCluster(Cluster):
     def __init__(self, settings: RabbitSettings, management: Management | None = None) -> None:
         self._settings = settings
         self._management = management or Management(settings.urls, settings.user, settings.password)
+        self._pauses = LinkPauses(settings.pause_secret)
         self._summaries = SummaryCache()
         self._protocols = ProtocolCache(self._management)
         self._counts = QueueCounts(self._management, self._connect_amqp)
@@ -183,7 +185,7 @@ class RabbitMQCluster(Cluster):
         return self._poll(ChangeTracker(), reads_members=True)
 
     def health(self) -> Health:
-        return HealthChecks(self._management).run()
+        return HealthChecks(self._management, self._pauses).run()
 
     @expect_rabbitmq_response()
     def installation(self) -> Installation:
@@ -302,7 +304,7 @@ class RabbitMQCluster(Cluster):
 
     def content(self) -> Content:
         return RabbitMQContent(
-            self._management, self._connect_amqp, self._open_stream, self.client_publisher()
+            self._management, self._connect_amqp, self._open_stream, self.client_publisher(), self._pauses
         )
 
     def clients(self) -> Clients:
@@ -432,7 +434,7 @@ class RabbitMQCluster(Cluster):
         self._settings.commands.kill_leader(vhost, name, node)
 
     def shovels(self) -> Shovels:
-        return RabbitMQShovels(self._management)
+        return RabbitMQShovels(self._management, self._pauses)
 
     def node_control(self) -> Nodes:
         return RabbitMQNodes(self._management, self, self._settings.commands)

@@ -39,8 +39,9 @@ from brokers.adapters.interfaces.content import (
     SourceKey,
     TimeIndex,
 )
-from brokers.adapters.rabbitmq import link_pauses
+from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.stream import Stream, offset_after
 from brokers.adapters.republishing import ClientPublisher
@@ -98,8 +99,10 @@ class RabbitMQContent(Content):
         connect: Callable[[str], AmqpClient],
         open_stream: Callable[[str, str], Stream],
         publisher: ClientPublisher,
+        pauses: LinkPauses,
     ) -> None:
         self._api = management
+        self._pauses = pauses
         self._connect = connect
         self._open_stream = open_stream
         self._publisher = publisher
@@ -114,13 +117,15 @@ class RabbitMQContent(Content):
         sections = for_backup({section: document.get(section, []) for section in SECTIONS})
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
         sections["queues"] = [with_default_type(row, "classic") for row in sections["queues"]]
-        sections["parameters"] = [
-            {**row, "value": link_pauses.as_resumed(row["value"]), "paused": True}
-            if Item("parameters", row).is_link and link_pauses.is_paused(row["value"])
-            else row
-            for row in sections["parameters"]
-        ]
+        sections["parameters"] = [self._export_parameter(row) for row in sections["parameters"]]
         return str(ids.get("internal_cluster_id", "")), sections
+
+    def _export_parameter(self, row: Row) -> Row:
+        """Return a paused link with its original definition, and any other parameter unchanged."""
+        if not Item("parameters", row).is_link:
+            return row
+        resumed = self._pauses.as_resumed(LinkKey(row["component"], row["vhost"], row["name"]), row["value"])
+        return row if resumed is None else {**row, "value": resumed, "paused": True}
 
     def adapt_definitions(self, definitions: Definitions) -> Definitions:
         release = self._api.get("overview", columns="rabbitmq_version").get("rabbitmq_version")

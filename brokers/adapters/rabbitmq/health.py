@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
@@ -24,7 +24,8 @@ from brokers.adapters.health import (
     find_missing_upstreams,
     sort_links,
 )
-from brokers.adapters.rabbitmq import link_pauses
+from brokers.adapters.interfaces.shovels import Component, LinkKey
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import applications
@@ -50,8 +51,9 @@ class _NodeView(NamedTuple):
 class HealthChecks:
     """Reads a cluster's ``Health``. The checks run concurrently and fail independently of each other."""
 
-    def __init__(self, management: Management) -> None:
+    def __init__(self, management: Management, pauses: LinkPauses) -> None:
         self._api = management
+        self._pauses = pauses
 
     def run(self) -> Health:
         checks: dict[Check, Callable[[], Findings]] = {
@@ -95,21 +97,23 @@ class HealthChecks:
         for vhost, name in missing:
             row = {"vhost": vhost, "name": name, "state": UNKNOWN if vhost in hidden else NOT_RUNNING}
             shovels.append(_shovel(row, defined[vhost, name]))
-        return {"shovels": sort_links(_with_pauses(shovels, definitions)), "incomplete": incomplete}
+        paused = self._find_paused("shovel", defined)
+        return {"shovels": sort_links(_with_pauses(shovels, paused)), "incomplete": incomplete}
 
     def _check_federation(self) -> Findings:
         statuses, definitions, incomplete = self._read_plugin(
             "rabbitmq_federation", "federation-links", "federation-upstream"
         )
-        links = sort_links(_with_pauses(map(_federation_link, statuses or ()), definitions))
-        counts = Counter((link.vhost, link.name) for link in links)
         values = {(row["vhost"], row["name"]): row["value"] for row in definitions}
+        paused = self._find_paused("federation-upstream", values)
+        links = sort_links(_with_pauses(map(_federation_link, statuses or ()), paused))
+        counts = Counter((link.vhost, link.name) for link in links)
         upstreams = tuple(
             Upstream(
                 *key,
                 redact_uris(value.get("uri")),
                 None if statuses is None else counts[key],
-                link_pauses.is_paused(value),
+                key in paused,
             )
             for key, value in sorted(values.items())
         )
@@ -117,6 +121,13 @@ class HealthChecks:
             policies = map(policy_of, self._get_optional("policies") or ())
             links = sort_links((*links, *find_missing_upstreams(policies, values)))
         return {"federation_links": links, "upstreams": upstreams, "incomplete": incomplete}
+
+    def _find_paused(
+        self, component: Component, values: Mapping[tuple[str, str], Row]
+    ) -> set[tuple[str, str]]:
+        return {
+            key for key, value in values.items() if self._pauses.is_paused(LinkKey(component, *key), value)
+        }
 
     def _read_plugin(self, plugin: str, path: str, component: str) -> tuple[list[Row] | None, list[Row], str]:
         """Return a plugin's status rows, its runtime parameters, and the reason if they are incomplete.
@@ -228,9 +239,8 @@ def _partitions(views: Sequence[_NodeView]) -> tuple[Partition, ...]:
     )
 
 
-def _with_pauses(links: Iterable[Link], definitions: Iterable[Row]) -> list[Link]:
+def _with_pauses(links: Iterable[Link], paused: Container[tuple[str, str]]) -> list[Link]:
     """Report the links that a migration has paused as such. RabbitMQ reports them as failed."""
-    paused = {(row["vhost"], row["name"]) for row in definitions if link_pauses.is_paused(row["value"])}
     return [
         link
         if link.state == "running" or (link.vhost, link.name) not in paused

@@ -7,9 +7,10 @@ limited in time and size, and a response that is not RabbitMQ's is never shown t
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
@@ -22,6 +23,9 @@ from brokers.text.translatable import join_texts
 REQUEST_TIMEOUT_S: Final = 10.0
 """The timeout for one management API request. A node with 10,000 queues responds in about one second."""
 MAX_RESPONSE_BYTES: Final = 64 * 1024 * 1024
+MAX_JSON_DEPTH: Final = 64
+"""RabbitMQ lets a policymaker store values that are too deep for Python's recursion limit."""
+_JSON_TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[][{}]', re.DOTALL)
 LOGIN_FAILED: Final = "Login failed"
 """The error text for wrong credentials.
 
@@ -98,7 +102,11 @@ class Management:
         if not response.body:
             return None
         try:
-            return json.loads(response.body)
+            # Other responses are polled often and are not processed recursively, so they are pruned only if needed.
+            if path[0] not in ("definitions", "parameters"):
+                with suppress(RecursionError):
+                    return json.loads(response.body)
+            return json.loads(_prune_json(response.body))
         except (ValueError, RecursionError) as error:
             raise not_rabbitmq_error() from error
 
@@ -176,6 +184,22 @@ def expect_rabbitmq_response() -> Iterator[None]:
 def not_rabbitmq_error() -> ClusterUnavailable:
     """Return the error for a response that is not RabbitMQ's. It quotes nothing from the response."""
     return ClusterUnavailable(_("the server at this URL is not RabbitMQ's management API"))
+
+
+def _prune_json(text: bytes) -> bytes:
+    """Replace the arrays and objects below ``MAX_JSON_DEPTH`` with null."""
+    pruned, depth, kept_from = bytearray(), 0, 0
+    for token in _JSON_TOKEN.finditer(text):
+        if token[0] in b"[{":
+            depth += 1
+            if depth == MAX_JSON_DEPTH + 1:
+                pruned += text[kept_from : token.start()] + b"null"
+                kept_from = len(text)
+        elif token[0] in b"]}":
+            depth -= 1
+            if depth == MAX_JSON_DEPTH:
+                kept_from = token.end()
+    return bytes(pruned) + text[kept_from:]
 
 
 def _check_response(response: safe_http.Response) -> safe_http.Response:

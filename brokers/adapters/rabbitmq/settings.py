@@ -20,7 +20,7 @@ class RabbitSettings:
     """The management ``urls`` (https://host:15671), ``amqp`` URLs (amqps://host:5671) and credentials.
 
     Without ``amqp``, the URLs are derived from RabbitMQ's listeners. ``commands`` runs RabbitMQ's CLI tools,
-    or is None if that is not configured.
+    or is None if that is not configured. ``pause_secret`` signs the links that a migration pauses.
     """
 
     urls: tuple[str, ...]
@@ -28,6 +28,7 @@ class RabbitSettings:
     password: str = field(repr=False)
     amqp: tuple[str, ...]
     commands: Commands | None = None
+    pause_secret: str = field(default="", repr=False)
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> Self:
@@ -48,7 +49,7 @@ class RabbitSettings:
             commands = Commands.parse(options["commands"]) if options.get("commands") else None
         except ValueError as error:
             raise InvalidSettings(str(error)) from error
-        return cls(urls, user, password, amqp, commands)
+        return cls(urls, user, password, amqp, commands, _string(options, "pause_secret"))
 
 
 def _string_list(options: Mapping[str, Any], name: str) -> list[str]:

@@ -11,10 +11,11 @@ from brokers.adapters.compat.releases import LOCAL_SHOVELS_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, LinkKey, Shovels
-from brokers.adapters.rabbitmq import link_pauses
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.embedded.engine.core.links.uri import list_uris
 from brokers.text.translatable import gettext as _
 
 _URI_VHOST: Final = re.compile(r"//[^/?]*/([^?]+)")
@@ -27,8 +28,9 @@ MAX_SESSION_LOOKUPS: Final = 50
 
 
 class RabbitMQShovels(Shovels):
-    def __init__(self, management: Management) -> None:
+    def __init__(self, management: Management, pauses: LinkPauses) -> None:
         self._api = management
+        self._pauses = pauses
 
     def check(self) -> None:
         try:
@@ -64,11 +66,17 @@ class RabbitMQShovels(Shovels):
         """Pause or resume a link by editing it. RabbitMQ then deletes the link's own queue, with its messages."""
         if (value := self.find(key)) is None:
             raise NotFound(_("The link %s does not exist.") % key.name)
-        if is_paused != link_pauses.is_paused(value):
-            self.put(key, link_pauses.as_paused(value) if is_paused else link_pauses.as_resumed(value))
+        if reason := self._pauses.describe_invalid(key, value):
+            raise RequestRejected(reason)
+        convert = self._pauses.as_paused if is_paused else self._pauses.as_resumed
+        if (changed := convert(key, value)) and changed != value:
+            self.put(key, changed)
 
     def is_paused(self, key: LinkKey) -> bool:
-        return link_pauses.is_paused(self.find(key) or {})
+        return self._pauses.is_paused(key, self.find(key) or {})
+
+    def describe_invalid_pause(self, key: LinkKey) -> str:
+        return self._pauses.describe_invalid(key, self.find(key) or {})
 
     def delete(self, key: LinkKey) -> None:
         self._api.delete("parameters", *key)
@@ -98,7 +106,7 @@ class RabbitMQShovels(Shovels):
             for value in [row["value"]]
             for end in ("src", "dest")
             if value.get(f"{end}-protocol") == "local"
-            and vhost in _vhosts_of(value[f"{end}-uri"])
+            and vhost in _vhosts_of(value.get(f"{end}-uri"))
             and not row["name"].startswith(MOVE_PREFIX)
             # A shovel with a source exchange consumes from a queue of its own.
             and (end == "dest" or "src-queue" in value)
@@ -146,6 +154,6 @@ def _label(connection: Row) -> str:
     return f"{connection['name'].partition(' -> ')[0]} ({connection['protocol']})"
 
 
-def _vhosts_of(uris: str | Sequence[str]) -> set[str]:
-    matches = map(_URI_VHOST.search, [uris] if isinstance(uris, str) else uris)
+def _vhosts_of(uris: object) -> set[str]:
+    matches = map(_URI_VHOST.search, list_uris(uris))
     return {unquote(match[1]) if match else "/" for match in matches}

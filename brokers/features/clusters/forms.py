@@ -157,6 +157,8 @@ class ClusterForm(forms.ModelForm):
             settings["amqp"] = amqp
         if cleaned_data.get("commands_by"):
             settings["commands"] = self._clean_commands(cleaned_data)
+        if "pause_secret" in current_settings:
+            settings["pause_secret"] = current_settings["pause_secret"]
         return settings
 
     def _clean_commands(self, cleaned_data: dict[str, Any]) -> dict[str, Any]:

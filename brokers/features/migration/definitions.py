@@ -9,6 +9,7 @@ from brokers.adapters.definition_items import (
     Definitions,
     Item,
     compare,
+    format_items,
     items_of,
     match_session,
     without_link_resources,
@@ -18,7 +19,7 @@ from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.environment import env
-from brokers.features.backups.operations.restore_definitions import INCONCLUSIVE_FIELDS
+from brokers.features.backups.operations.restore_definitions import ACCESS_SECTIONS, INCONCLUSIVE_FIELDS
 from brokers.framework.operations.cluster_checks import format_if_any
 from brokers.text.translatable import gettext as _
 
@@ -67,15 +68,19 @@ def absent_items(source: Cluster, target: Content, vhosts: Collection[str] | Non
 
 def returning_items(embedded: Cluster, rabbitmq: Content, vhosts: Collection[str]) -> list[Item]:
     """Return the ``absent_items`` that a rollback imports. They give no user access to RabbitMQ's management."""
-    # These users can have a well-known password, and RabbitMQ may accept it from any host.
-    default_users = {"guest", env.MQ_DEFAULT_USER, *env.MQ_LOOPBACK_USERS}
     return [
         Item("users", {**item.row, "tags": []}) if item.section == "users" else item
         for item in absent_items(embedded, rabbitmq, vhosts)
         # An import would turn a queue without a type into a quorum queue, which its clients cannot declare.
         if item.section not in ("queues", "bindings", "global_parameters")
-        and item["name" if item.section == "users" else "user"] not in default_users
+        # These users can have a well-known password, and RabbitMQ may accept it from any host.
+        and not _is_for_default_user(item)
     ]
+
+
+def _is_for_default_user(item: Item) -> bool:
+    user = item["name" if item.section == "users" else "user"]
+    return user in ("guest", env.MQ_DEFAULT_USER, *env.MQ_LOOPBACK_USERS)
 
 
 def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]:
@@ -88,10 +93,37 @@ def describe_conflicts(different: Mapping[Item, Sequence[str]]) -> Iterator[str]
 def warn_of_conflicts(
     rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str] | None = None
 ) -> Iterator[str]:
-    """Yield a sentence if definitions were changed on one side after they were copied."""
-    items = select_items(rabbitmq.content().definitions()[1], vhosts)
-    conflicts = describe_conflicts(compare(items, embedded.content().definitions()[1])[1])
-    return format_if_any(_("These definitions have other settings here: %s."), conflicts)
+    """Yield sentences if definitions were changed on one side after they were copied."""
+    source, copies = (side.content().definitions()[1] for side in (rabbitmq, embedded))
+    conflicts = describe_conflicts(compare(select_items(source, vhosts), copies)[1])
+    yield from format_if_any(_("These definitions have other settings here: %s."), conflicts)
+    yield from _warn_of_revoked_access(source, copies, vhosts)
+
+
+def _warn_of_revoked_access(
+    rabbitmq: Definitions, embedded: Definitions, vhosts: Sequence[str] | None
+) -> Iterator[str]:
+    """Yield sentences for the passwords, users and permissions that may be valid only on the embedded cluster."""
+    items = [
+        item
+        for item in select_items(embedded)
+        # A user's tags grant access even without permissions in ``vhosts``.
+        if item.section in ACCESS_SECTIONS and (vhosts is None or item["vhost"] in (None, *vhosts))
+    ]
+    absent, different = compare(items, rabbitmq)
+    # A copy has the same salt as its original. Each broker creates its own guest.
+    names = (item["name"] for item, fields in different.items() if "password_hash" in fields)
+    text = _(
+        "These users have another password hash here than on RabbitMQ: %s. If a password was changed only on "
+        "RabbitMQ, the old one still works here. Change it here too."
+    )
+    yield from format_if_any(text, (name for name in names if name != "guest"))
+    if extra := [item for item in absent if not _is_for_default_user(item)]:
+        text = _(
+            "These users and permissions exist here, but not on RabbitMQ: %s. If they were deleted there, delete "
+            "them here too."
+        )
+        yield text % format_items(extra)
 
 
 def missing_definitions(source: Cluster, target: Cluster, vhosts: Sequence[str] | None = None) -> list[Item]:

@@ -117,15 +117,18 @@ def transfer_links(
     """Make the links of ``vhosts`` run only on ``target``, and yield a progress note after each poll.
 
     The caller waits between polls. All state is read from the clusters, so another process can start again at any
-    point. A link that only one side defines stays as it is. Raises ``ClusterError``.
+    point. A link that only one side defines, or whose pause is invalid, stays as it is. Raises ``ClusterError``.
     """
     old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     old_items, new_items = _read_links(old.cluster, vhosts), _read_links(new.cluster, vhosts)
+    rabbitmq = target if to_rabbitmq else source
     transfers = {
         key: _LinkTransfer(key, item, old, new).steps()
         for key, item in old_items.items()
         # A link that is paused on the old side was already stopped, so its successor must start.
-        if key in new_items and (new_items[key]["paused"] or not item["paused"])
+        if key in new_items
+        and (new_items[key]["paused"] or not item["paused"])
+        and not rabbitmq.shovels().describe_invalid_pause(key)
     }
     while transfers:
         notes = {key: note for key, steps in transfers.items() if (note := next(steps, ""))}
@@ -315,7 +318,9 @@ def describe_link_problems(
     new_items = _read_links(new.cluster, vhosts)
     for key, item in _read_links(old.cluster, vhosts).items():
         values = {"link": item.label, "old": old_name, "new": new_name, "error": new.describe_failure(key)}
-        if not item["paused"] or any(link.state == "running" for link in old.links_of(key)):
+        if reason := (target if to_rabbitmq else source).shovels().describe_invalid_pause(key):
+            yield reason
+        elif not item["paused"] or any(link.state == "running" for link in old.links_of(key)):
             yield _("The %(link)s is still active on %(old)s.") % values
         elif key not in new_items or new_items[key]["paused"]:
             yield _("The %(link)s is active on neither side. Resume it on %(new)s.") % values
@@ -367,6 +372,10 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
     for text, names in findings.items():
         yield from format_if_any(text, names)
     yield from warn_of_static_shovels(health)
+
+
+def warn_of_invalid_pauses(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
+    return filter(None, map(rabbitmq.shovels().describe_invalid_pause, _read_links(rabbitmq, vhosts)))
 
 
 def warn_of_static_shovels(health: Health) -> Iterator[str]:

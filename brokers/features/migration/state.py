@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Final, Literal
+
+from django.db import transaction
 
 from brokers import models
 from brokers.framework.operations.base import PreconditionFailed
@@ -25,6 +28,18 @@ def embedded_row() -> models.Cluster:
     if (row := models.Cluster.objects.filter(kind=models.Cluster.Kind.EMBEDDED).first()) is None:
         raise PreconditionFailed(_("This console has no embedded cluster. Add it under Settings, Clusters."))
     return row
+
+
+def create_pause_secret(slug: str) -> None:
+    """Give a RabbitMQ cluster the secret that signs its paused links, unless it has one.
+
+    The secret is one of the cluster's encrypted settings, so it outlives a change of ``MQ_SECRET_KEY``.
+    """
+    rows = models.Cluster.objects.filter(slug=slug)
+    with transaction.atomic():
+        settings = rows.select_for_update().get().settings
+        if "pause_secret" not in settings:
+            rows.update(settings={**settings, "pause_secret": secrets.token_hex()})
 
 
 class MigrationState:

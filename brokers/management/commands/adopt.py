@@ -223,6 +223,8 @@ class Command(BaseCommand):
         else:
             operation = self._confirm(name, values)
         run_operation(operation, self)
+        self._row.refresh_from_db()  # The first migration adds the secret for paused links.
+        self._stored_settings = self._row.settings
         # The definitions that a preparation leaves out are blockers that the user has chosen to ignore.
         if (name, operation.state) != (PREPARE, Operation.State.PARTIAL):
             raise_unless_done(operation)

@@ -26,8 +26,10 @@ from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
 from brokers.adapters.types import Queue
+from brokers.db.encrypted_fields import MASK, mask_secrets
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
+from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
@@ -36,6 +38,7 @@ from brokers.features.migration.operations.migrate import MigrateVHost
 from brokers.features.migration.operations.prepare import PrepareMigration
 from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK, MigrationState
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
+from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
@@ -533,6 +536,70 @@ def test_a_backlog_that_cannot_be_counted_is_a_risk_of_loss(
     rabbit.define("parameters", component=component, name="partner", value=value)
     rabbit.health_report = Health(unreadable={"federation": "The plugin is not enabled."})
     assert ("cannot be counted: partner" in plan_migration(registered).refusal) is is_risk
+
+
+def test_the_secret_for_pauses_is_created_once_and_outlives_an_edit(
+    registered: Cluster, rabbit: Side
+) -> None:
+    job, secrets = Job(1, plan_migration(registered).params, {}, None, False), set()
+    for _ in range(2):
+        next(MigrateVHost().steps(rabbit, job))
+        registered.refresh_from_db()
+        secrets.add(registered.settings["pause_secret"])
+    data = {"name": "Old", "urls": "http://127.0.0.1:15673", "user": "admin", "password": "new"}
+    assert secrets == {ClusterForm(data, instance=registered).save().settings["pause_secret"]}
+    assert mask_secrets(registered.settings)["pause_secret"] == MASK
+
+
+@pytest.mark.parametrize("to_rabbitmq", [False, True])
+def test_a_link_with_an_invalid_pause_is_reported_and_not_moved(
+    registered: Cluster, rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, to_rabbitmq: bool
+) -> None:
+    old, new = (embedded, rabbit) if to_rabbitmq else (rabbit, embedded)
+    for side in (old, new):
+        side.define("parameters", component="shovel", name="s", value={})
+    monkeypatch.setattr(rabbit.shovels(), "describe_invalid_pause", lambda key: "Review it.")
+    assert "Review it." in plan_migration(registered).warnings
+    assert not list(links.transfer_links(old, new, ["/"], to_rabbitmq=to_rabbitmq))
+    assert list(links.describe_link_problems(old, new, ["/"], to_rabbitmq=to_rabbitmq)) == ["Review it."]
+
+
+@pytest.mark.parametrize("end", ["src", "dest"])
+@pytest.mark.parametrize(
+    ("uri", "is_rejected"),
+    [
+        ("amqp://any:wrong@nowhere/payroll", True),
+        (["amqp:///tenant", "amqp://:5672"], True),
+        ("amqp://localhost/tenant", False),
+        ("amqp:///payroll", False),  # RabbitMQ has checked the author's access.
+    ],
+)
+def test_a_local_shovel_gains_no_virtual_host_by_an_import(end: str, uri: object, is_rejected: bool) -> None:
+    value: dict[str, object] = {"src-uri": "amqp:///tenant", "src-queue": "a", "dest-uri": "amqp:///tenant"}
+    value |= {f"{end}-protocol": "local", f"{end}-uri": uri}
+    row = {"component": "shovel", "vhost": "tenant", "name": "s", "value": value}
+    content = EmbeddedContent(call := Mock(return_value={"rejected": []}))
+    omissions = content.import_definitions({"parameters": [row]})
+    assert (bool(omissions), call.called) == (is_rejected, not is_rejected)
+    assert list(content.unsupported([Item("parameters", row)])) == omissions
+
+
+def test_access_that_was_revoked_on_rabbitmq_after_the_preparation_is_reported(
+    registered: Cluster, rabbit: Side, embedded: Side
+) -> None:
+    for side in (rabbit, embedded):
+        side.stored.current_definitions["users"] = [
+            {"name": "guest", "password_hash": f"salted by {id(side)}"},
+            *({"name": name, "password_hash": "old"} for name in ("same", "leaked", "fired")),
+        ]
+        side.define("permissions", **PERMISSION | {"user": "same"})
+    assert not list(describe_differences(rabbit, embedded))
+    rabbit.stored.current_definitions["users"][2:] = [{"name": "leaked", "password_hash": "new"}]
+    rabbit.stored.current_definitions["permissions"] = []
+    passwords, deleted = describe_differences(rabbit, embedded, ["/"])
+    assert "than on RabbitMQ: leaked." in passwords
+    assert "not on RabbitMQ: permissions: same; users: fired." in deleted
+    assert {passwords, deleted} <= set(plan_migration(registered).warnings)
 
 
 def test_a_named_virtual_host_is_migrated_again(registered: Cluster) -> None:

@@ -17,6 +17,7 @@ from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, PolicyRow, ResourceKind
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
@@ -196,7 +197,7 @@ def test_shovel_password_is_redacted_from_errors() -> None:
             400, {}, json.dumps({"error": "bad_request", "reason": f'"{uri}" not a valid URI'}).encode()
         )
 
-    shovels = RabbitMQShovels(Management(("http://mq",), "guest", "guest", reject))
+    shovels = RabbitMQShovels(Management(("http://mq",), "guest", "guest", reject), LinkPauses())
     with pytest.raises(RequestRejected) as caught:
         shovels.start("/", "move", ShovelRoute("orders", "move", source=["amqp://mover:secret@mq1:5672/%2F"]))
     assert str(caught.value) == '"amqp://mq1:5672/%2F" not a valid URI'

@@ -20,10 +20,16 @@ from brokers.adapters.types import Queue
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
-from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links
+from brokers.features.migration.links import link_risks, linked_vhosts, transfer_links, warn_of_invalid_pauses
 from brokers.features.migration.mirror import VHostView
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
-from brokers.features.migration.state import MIGRATE, ROLL_BACK, MigrationState, embedded_row
+from brokers.features.migration.state import (
+    MIGRATE,
+    ROLL_BACK,
+    MigrationState,
+    create_pause_secret,
+    embedded_row,
+)
 from brokers.features.migration.usage import count_drained_queues, describe_client, list_clients
 from brokers.features.migration.verification import describe_differences, describe_obstacles
 from brokers.features.moves import shovels as move_shovels
@@ -107,7 +113,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         rabbitmq, embedded = (new, old) if self.to_rabbitmq else (old, new)
         if not embedded.shovels().keeps_routes:
             refuse_if(_("The embedded cluster is starting or being upgraded. Try again afterward."))
-        warnings = list(warn_of_conflicts(rabbitmq, embedded, vhosts))
+        warnings = [*warn_of_conflicts(rabbitmq, embedded, vhosts), *warn_of_invalid_pauses(rabbitmq, vhosts)]
         if absent := self._absent_items(old, new, vhosts):
             warnings.append(_("These missing definitions will be created: %s.") % format_items(absent))
         queues, clients = count_drained_queues(old, vhosts), list_clients(old, vhosts)
@@ -202,6 +208,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
 
     def steps(self, cluster: Cluster, job: Job[AnyMigration]) -> Generator[Step, None, dict[str, Any]]:
         params, cursor = job.params, dict(job.cursor)
+        create_pause_secret(params.rabbitmq)
         old_row, new_row = self._rows(params)
         old, new = old_row.adapter(), new_row.adapter()
         if "started_at" not in cursor:

@@ -11,6 +11,7 @@ from brokers.adapters.health import Health, Partition, StoppedVhost
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.health import HealthChecks
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.protocols import UncountedClients
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import parse_queue, parse_rates
@@ -37,7 +38,7 @@ def check(answers: dict[str, Any]) -> Health:
         "feature-flags": [],
         **answers,
     }
-    return HealthChecks(api.management).run()
+    return HealthChecks(api.management, LinkPauses()).run()
 
 
 def status(state: str, **fields: str) -> dict[str, str]:

@@ -113,10 +113,18 @@ def mask_passwords(uri: str) -> str:
     return _PASSWORDS.sub(lambda match: (match[1] or match[2]) + PASSWORD_MASK, uri)
 
 
-def redact_uris(uris: str | list[str] | None) -> str:
+def list_uris(uris: object) -> list[str]:
+    """Return the strings in any JSON value of a URI key. RabbitMQ also stores nested lists there."""
+    if isinstance(uris, list):
+        return [uri for item in uris for uri in list_uris(item)]
+    return [uris] if isinstance(uris, str) else []
+
+
+def redact_uris(uris: object) -> str:
     """Return one URI or a list of URIs as text, without user names, passwords and queries."""
-    listed = uris if isinstance(uris, list) else [uris or ""]
-    return ", ".join(_USERINFO.sub("", _QUERY.sub("", uri), count=1) for uri in listed)
+    bases = (_QUERY.sub("", uri) for uri in list_uris(uris))
+    # Without an "@", the search would take quadratic time.
+    return ", ".join(_USERINFO.sub("", uri, count=1) if "@" in uri else uri for uri in bases)
 
 
 def mask_value(value: Any) -> Any:
