@@ -3,6 +3,9 @@
 from importlib import import_module
 
 from django.apps import AppConfig
+from django.core import checks
+
+from mqconsole.redis_cache import check_redis_authentication
 
 
 class ProjectConfig(AppConfig):
@@ -13,3 +16,4 @@ class ProjectConfig(AppConfig):
     def ready(self) -> None:
         # Not in __init__.py, as Celery suggests: "mqconsole --help" and the package build must not import Celery.
         import_module("mqconsole.celery")
+        checks.register(check_redis_authentication, checks.Tags.security, deploy=True)

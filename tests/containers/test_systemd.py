@@ -137,6 +137,8 @@ def test_console_machine(podman: Podman) -> None:
     is_ready = f'SSL_CERT_FILE=/etc/ssl/mqconsole/fullchain.pem python -c "{request}"'
     until_ready(partial(succeeds, machine, is_ready), "the console is ready")
     shell(machine, f"{AS_SERVICE} backup create --no-messages")
+    shell(machine, f"{AS_SERVICE} check --deploy --fail-level WARNING")
+    assert "NOAUTH" in shell(machine, "redis-cli ping 2>&1 || true")
 
     shipped = {path.stem.rstrip("@") for path in (SOURCE_ROOT / "deploy" / "systemd").glob("*.service")}
     units = json.loads(shell(machine, "systemctl list-units --all --output=json 'mqconsole-*'"))

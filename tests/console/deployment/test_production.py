@@ -29,6 +29,7 @@ from tests.timeouts import WAIT_TIMEOUT_S, until_ready
 
 ROOT: Final = Path(__file__).parents[3]
 PASSWORD: Final = "a password for tests alone"
+REDIS_PASSWORD: Final = "redis-password-for-tests"
 POSTGRES: Final = next(iter(sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), reverse=True)), None)
 MISSING_PACKAGES: Final = [
     name
@@ -73,7 +74,7 @@ class Production:
             "MQ_ADMIN_PASSWORD": PASSWORD,
             "MQ_AMQP_PORT": str(free_port()),
             "DATABASE_URL": f"postgres://mqconsole@127.0.0.1:{self._postgres}/mqconsole",
-            "REDIS_URL": f"redis://127.0.0.1:{self._redis}/0",
+            "REDIS_URL": f"redis://default:{REDIS_PASSWORD}@127.0.0.1:{self._redis}/0",
         }
 
     def run(self, *command: str | Path, user: str | None = None, port: int | None = None) -> None:
@@ -109,7 +110,7 @@ class Production:
         self._start_database()
         self.run(
             "redis-server", "--port", str(self._redis), "--bind", "127.0.0.1", "--save", "", "--dir", self.home,
-            port=self._redis,
+            "--requirepass", REDIS_PASSWORD, port=self._redis,
         )  # fmt: skip
         self.manage("migrate", "--no-input", "--verbosity", "0")
         self.manage("ensure_admin")
