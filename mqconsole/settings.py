@@ -284,6 +284,8 @@ MFA_FORMS = {
     "authenticate": "mqconsole.accounts.mfa.ThrottledAuthenticateForm",
     "reauthenticate": "mqconsole.accounts.mfa.ThrottledReauthenticateForm",
 }
+# allauth stores a single sign-on user's email address as unverified. No account is ever found by its address.
+MFA_ALLOW_UNVERIFIED_EMAIL = True
 MFA_SUPPORTED_TYPES = ["totp", "webauthn", "recovery_codes"]
 MFA_WEBAUTHN_ALLOW_INSECURE_ORIGIN = not MQ_HTTPS  # browsers allow this only for localhost
 MFA_TOTP_TOLERANCE = 1  # accept codes 30 seconds early or late, for clock drift

@@ -24,8 +24,7 @@ class AccountsConfig(AppConfig):
 
 def _on_signed_in(sender: object, request: HttpRequest, user: Any, **kwargs: object) -> None:
     from mqconsole.accounts.reauthentication import mark_authenticated
-    from mqconsole.accounts.single_sign_on import SIGNED_IN_AT
     from mqconsole.accounts.throttle import trust_client
 
     trust_client(request, user)
-    mark_authenticated(request, getattr(request, SIGNED_IN_AT, None))
+    mark_authenticated(request)  # For single sign-on, ``ConsoleAccountAdapter.post_login`` corrects the time.

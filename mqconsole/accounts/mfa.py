@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from allauth.account.adapter import DefaultAccountAdapter
+from allauth.account.internal.flows.login import get_authentication_records
 from allauth.core import context
 from allauth.core.exceptions import ImmediateHttpResponse
 from allauth.mfa.adapter import DefaultMFAAdapter
@@ -18,12 +20,14 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
 from django.urls import reverse
+from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
 from brokers.db.encrypted_fields import decrypt, encrypt, is_encrypted
-from mqconsole.accounts import throttle
+from mqconsole.accounts import reauthentication, throttle
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User
+from mqconsole.accounts.single_sign_on import UNKNOWN_AUTH_TIME, auth_time_of
 
 ENCRYPTION_LABEL: Final = "second factor"
 EXEMPT_URL_NAME_PREFIXES: Final = (
@@ -34,8 +38,10 @@ EXEMPT_URL_NAME_PREFIXES: Final = (
     "readyz",
     "login",
     "account_login",
+    "openid_connect_",
 )
 """The URLs that stay open to a user who still has to set up a second factor."""
+ADD_FACTOR_URL_NAMES: Final = ("mfa_activate_totp", "mfa_add_webauthn")
 FACTOR_TYPES: Final = (Authenticator.Type.TOTP, Authenticator.Type.WEBAUTHN)
 """The authenticator types that count as a second factor. Recovery codes are only a fallback."""
 FORBIDDEN_CLOSE_CODE: Final = 4403
@@ -64,6 +70,13 @@ class ConsoleAccountAdapter(DefaultAccountAdapter):
         if request.session.pop(PENDING_AUTH_HASH, None) != user.get_session_auth_hash():
             raise ImmediateHttpResponse(redirect("login"))
         super().login(request, user)
+
+    def post_login(self, request: HttpRequest, user: User, **kwargs: Any) -> Any:
+        """Date a single sign-on session from the authentication at the provider, which can be much older."""
+        # While a sign-in waits for the second factor, allauth stores these arguments in the session.
+        if sociallogin := (kwargs["signal_kwargs"] or {}).get("sociallogin"):
+            reauthentication.mark_authenticated(request, auth_time_of(sociallogin))
+        return super().post_login(request, user, **kwargs)
 
 
 class ThrottledCodeForm(BaseAuthenticateForm):
@@ -119,11 +132,28 @@ def needs_second_factor_setup(user: Any) -> bool:
         and not user.groups.filter(name__in=required_roles).exists()
     ):
         return False
-    return not Authenticator.objects.filter(user=user, type__in=FACTOR_TYPES).exists()
+    return not _has_second_factor(user)
+
+
+def _has_second_factor(user: User) -> bool:
+    return bool(Authenticator.objects.filter(user=user, type__in=FACTOR_TYPES).exists())
+
+
+def _must_sign_in_again(request: HttpRequest, user: User) -> bool:
+    """Return whether ``user`` must re-authenticate at the identity provider before adding a second factor."""
+    # allauth asks for the password or an existing factor, but lets a user who has neither pass.
+    if user.has_usable_password() or _has_second_factor(user):
+        return False
+    auth_time = request.session.get(reauthentication.AUTHENTICATED_AT_KEY)
+    if auth_time == UNKNOWN_AUTH_TIME and needs_second_factor_setup(user):
+        # Without ``auth_time``, this user could never use the console, so a recent sign-in has to be enough.
+        cutoff = time.time() - settings.MQ_PROOF_SECONDS
+        return not any(record["at"] > cutoff for record in get_authentication_records(request, user))
+    return not reauthentication.is_recently_authenticated(request)
 
 
 class SecondFactorMiddleware:
-    """Redirect users who must set up a second factor to the setup page."""
+    """Redirect users who must set up a second factor to the setup page, which needs a recent authentication."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self.get_response = get_response
@@ -132,10 +162,16 @@ class SecondFactorMiddleware:
         return self.get_response(request)
 
     def process_view(self, request: HttpRequest, view: object, args: object, kwargs: object) -> Any:
-        if not settings.MQ_SECOND_FACTOR_ROLES or not request.user.is_authenticated:
-            return None
         match = request.resolver_match
         name = (match.url_name or "") if match and not match.namespaces else ""
+        if (
+            name in ADD_FACTOR_URL_NAMES
+            and isinstance(request.user, User)
+            and _must_sign_in_again(request, request.user)
+        ):
+            return redirect(f"{reverse('account_reauthenticate')}?{urlencode({'next': reverse(name)})}")
+        if not settings.MQ_SECOND_FACTOR_ROLES or not request.user.is_authenticated:
+            return None
         if name.startswith(EXEMPT_URL_NAME_PREFIXES) or not needs_second_factor_setup(request.user):
             return None
         if getattr(request, "htmx", False):

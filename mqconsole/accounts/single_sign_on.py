@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from typing import Any, Final
 
 from allauth.core.exceptions import ImmediateHttpResponse
@@ -23,8 +24,9 @@ from mqconsole.accounts.throttle import MINUTE_S, increment_minute_counter
 
 logger = logging.getLogger(__name__)
 
-SIGNED_IN_AT: Final = "signed_in_at"
-"""The request attribute with the Unix time at which the provider last authenticated the user."""
+UNKNOWN_AUTH_TIME: Final = 0
+"""The authentication time of a session whose provider sent no ``auth_time``."""
+MAX_CLOCK_SKEW_S: Final = 60
 MAX_STARTS_PER_MINUTE: Final = 120
 """The limit on sign-ins started from one network. Each stores a session and calls the provider."""
 
@@ -63,8 +65,6 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         # Never match existing accounts by email: a user who can choose an address at the provider could take
         # one over.
         sociallogin.email_addresses = []
-        auth_time = data["id_token"].get("auth_time")
-        setattr(request, SIGNED_IN_AT, int(auth_time) if isinstance(auth_time, int | float) else 0)
 
     def on_authentication_error(
         self,
@@ -89,3 +89,12 @@ def claims_of(sociallogin: SocialLogin) -> dict[str, Any]:
     """Return the claims from the ID token and the userinfo response."""
     data = sociallogin.account.extra_data
     return {**data.get("id_token", {}), **data.get("userinfo", {})}
+
+
+def auth_time_of(sociallogin: SocialLogin) -> int:
+    """Return the Unix time at which the provider last authenticated the user, or ``UNKNOWN_AUTH_TIME``."""
+    auth_time, now = sociallogin.account.extra_data["id_token"].get("auth_time"), time.time()
+    if not isinstance(auth_time, int | float):
+        return UNKNOWN_AUTH_TIME
+    # A time in the future is not recent, so a provider whose clock is ahead would fail every re-authentication.
+    return int(now if now < auth_time <= now + MAX_CLOCK_SKEW_S else auth_time)

@@ -175,6 +175,7 @@ class ReauthenticateView(View):
             "url": request.get_full_path(),
             "error_message": error_message,
             "is_sign_in_change": True,
+            "next_url": self._next_url(request),
             "minutes": max(1, settings.MQ_PROOF_SECONDS // 60),
         }
         return render(request, "accounts/reauthentication/page.html", context, status=status)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import html
 import json
+import re
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -11,6 +13,8 @@ from typing import Any
 import jwt
 import pytest
 import requests
+from allauth.socialaccount.internal import jwtkit
+from allauth.socialaccount.internal.jwtkit import verify_and_decode
 from allauth.socialaccount.models import SocialAccount
 from allauth.socialaccount.providers.openid_connect.views import OpenIDConnectOAuth2Adapter
 from django.contrib.sessions.models import Session
@@ -28,6 +32,7 @@ from mqconsole.accounts.models import ApiToken, ProviderGrant, User
 from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY
 from mqconsole.audit.models import Event
 from tests.console.accounts.identity_provider import Provider, run_provider
+from tests.console.security.test_authentication_attacks import totp_code, totp_code_for_user
 
 pytestmark = pytest.mark.integration
 
@@ -137,6 +142,97 @@ def test_reauthentication_uses_the_providers_login_time(identity_provider: Provi
     prompt = client.post(reverse("tokens"), {"name": "x", "scope": "read", "days": 1})
     assert prompt.status_code == 409
     assert "prompt%3Dlogin" in prompt.content.decode()
+
+
+def report_auth_time(monkeypatch: pytest.MonkeyPatch, age_s: int | None) -> None:
+    """Make the next ID tokens report an authentication ``age_s`` seconds ago, or omit ``auth_time``."""
+
+    def decode(*args: Any, **kwargs: Any) -> dict[str, Any]:
+        claims = {
+            name: value for name, value in verify_and_decode(*args, **kwargs).items() if name != "auth_time"
+        }
+        return claims if age_s is None else claims | {"auth_time": int(time.time()) - age_s}
+
+    monkeypatch.setattr(jwtkit, "verify_and_decode", decode)
+
+
+def set_up_totp(client: Client) -> None:
+    page = client.get(reverse("mfa_activate_totp")).content.decode()
+    [secret] = re.findall(r"<code>([A-Z2-7]{16,})</code>", page)
+    response = client.post(reverse("mfa_activate_totp"), {"code": totp_code(secret)})
+    assert response.headers["Location"] == reverse("mfa_view_recovery_codes")
+
+
+def can_add_factor(client: Client) -> bool:
+    urls = (reverse("mfa_activate_totp"), reverse("mfa_add_webauthn"))
+    responses = [request(url) for url in urls for request in (client.get, client.post)]
+    [is_redirected] = {response.status_code == 302 for response in responses}
+    return not is_redirected
+
+
+@pytest.mark.parametrize("age_s", [0, -30, None])
+def test_a_required_second_factor_is_set_up_at_sign_in(
+    identity_provider: Provider, settings: Any, monkeypatch: pytest.MonkeyPatch, age_s: int | None
+) -> None:
+    settings.MQ_SECOND_FACTOR_ROLES = ["admin"]
+    report_auth_time(monkeypatch, age_s)
+    identity_provider.sign_in("ada", "mq-admins")
+    client = Client()
+    sign_in(client)
+    assert client.get("/account/").headers["Location"] == reverse("mfa_activate_totp")
+    assert client.get(reverse("mfa_add_webauthn")).status_code == 200
+    set_up_totp(client)
+    assert client.get("/account/").status_code == 200
+
+
+@pytest.mark.parametrize("required_roles", [[], ["admin"]])
+def test_the_first_factor_needs_a_recent_authentication(
+    identity_provider: Provider, settings: Any, monkeypatch: pytest.MonkeyPatch, required_roles: list[str]
+) -> None:
+    settings.MQ_SECOND_FACTOR_ROLES = required_roles
+    report_auth_time(monkeypatch, 8 * 3600)
+    identity_provider.sign_in("ada", "mq-admins")
+    client = Client()
+    sign_in(client)
+    assert not can_add_factor(client)
+    prompt = client.get(reverse("mfa_activate_totp"), follow=True).content.decode()
+    [link] = map(html.unescape, re.findall(f'href="({LOGIN_URL}[^"]+)"', prompt))
+    assert "prompt=login" in client.get(link).headers["Location"]
+    report_auth_time(monkeypatch, 0)
+    # The test's provider has no password form, so it must not be asked to show one.
+    response = sign_in(client, re.sub("auth_params=[^&]+&", "", link))
+    assert response.headers["Location"] == reverse("mfa_activate_totp")
+    set_up_totp(client)
+
+
+def test_without_auth_time_only_a_required_factor_is_added_and_only_after_a_sign_in(
+    identity_provider: Provider, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report_auth_time(monkeypatch, None)
+    identity_provider.sign_in("ada", "mq-admins")
+    client = Client()
+    sign_in(client)
+    assert not can_add_factor(client)
+    settings.MQ_SECOND_FACTOR_ROLES = ["admin"]
+    assert client.get(reverse("mfa_activate_totp")).status_code == 200
+    settings.MQ_PROOF_SECONDS = 0
+    assert not can_add_factor(client)
+
+
+@pytest.mark.parametrize(("age_s", "is_recent"), [(0, True), (8 * 3600, False), (None, False)])
+def test_the_second_factor_does_not_renew_the_providers_login_time(
+    identity_provider: Provider, monkeypatch: pytest.MonkeyPatch, age_s: int | None, is_recent: bool
+) -> None:
+    identity_provider.sign_in("ada", "mq-admins")
+    client = Client()
+    sign_in(client)
+    set_up_totp(client)
+    cache.clear()  # Each code can be used only once.
+    report_auth_time(monkeypatch, age_s)
+    assert sign_in(client).headers["Location"] == reverse("mfa_authenticate")
+    client.post(reverse("mfa_authenticate"), {"code": totp_code_for_user(User.objects.get())})
+    response = client.post(reverse("tokens"), {"name": "x", "scope": "read", "days": 1})
+    assert (response.status_code != 409, ApiToken.objects.exists()) == (is_recent, is_recent)
 
 
 class SignedInUser:
