@@ -20,7 +20,7 @@ import socket
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 
@@ -110,6 +110,7 @@ def restrict_name_resolution() -> None:
 def find_service(url: str, services: frozenset[str]) -> Any:
     """Return the Apprise plugin for ``url``. Raises ``ChatUrlRejected``."""
     from apprise import Apprise, AppriseAsset
+    from apprise.plugins import url_to_dict
 
     scheme = urlsplit(url).scheme.lower()
     if scheme != "https" and scheme not in services:
@@ -117,7 +118,10 @@ def find_service(url: str, services: frozenset[str]) -> Any:
             f"{scheme + '://' if scheme else 'This'} is not a supported service. Use one of: "
             f"{', '.join(sorted(services))}"
         )
-    options = {name.strip(" +-:").lower() for name, _value in parse_qsl(urlsplit(url).query, True)}
+    # Use Apprise's parser: unlike urllib, it also reads options after ";" and "#". Check them before the plugin is
+    # created, which may already open a file.
+    arguments = url_to_dict(url) or {}
+    options = {name.strip(" +-:").lower() for name in arguments.get("qsd", ())}
     if forbidden := sorted(options & FORBIDDEN_OPTIONS):
         raise ChatUrlRejected(f"The option {forbidden[0]} is not allowed. Remove it from the URL.")
     asset = AppriseAsset(secure_logging=True, plugin_paths=[])

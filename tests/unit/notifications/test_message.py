@@ -180,6 +180,23 @@ def test_allowed_services_are_accepted(url: str) -> None:
     assert chat_process.find_service(url, chat_process.ALLOWED_SERVICES) is not None
 
 
+@pytest.mark.parametrize("prefix", ["?", "?a=1;", "?a=1#&", "#?"])
+@pytest.mark.parametrize("option", ["verify", "template"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        f"{SLACK}/channel",
+        "https://hooks.slack.com/services/TAAAAAAAA/BAAAAAAAA/CCCCCCCCCCCCCCCCCCCCCCCC",
+        "workflows://example.org/abcdef0123456789/signature0123456789",
+    ],
+)
+def test_forbidden_options_are_rejected_wherever_apprise_reads_them(
+    url: str, prefix: str, option: str
+) -> None:
+    with pytest.raises(chat_process.ChatUrlRejected, match=f"option {option} is not allowed|not a valid"):
+        chat_process.find_service(f"{url}{prefix}{option}=no", chat_process.ALLOWED_SERVICES)
+
+
 @pytest.mark.parametrize(
     "url",
     [
