@@ -7,6 +7,7 @@ worker can therefore read it, and it is signed and encrypted like a backup.
 from __future__ import annotations
 
 import gzip
+import hashlib
 import json
 import re
 import secrets
@@ -50,7 +51,10 @@ BLOCK_BYTES: Final = 256 << 10
 MAX_STORED_UPLOADS: Final = 100
 RETENTION_S: Final = 24 * 3600
 NAME_PATTERN: Final = re.compile(r"([0-9]{10})-[0-9a-f]{16}")
-"""The name of an upload starts with its Unix time, so that even an incomplete one expires."""
+"""The name of an upload starts with its Unix time, so that even an incomplete one expires.
+
+The first six hexadecimal digits identify the user. Release 0.9.0 expires only the names that match this pattern.
+"""
 GZIP_MAGIC: Final = b"\x1f\x8b"
 _PAYLOAD: Final = re.compile(rb'"payload"\s*+:\s*+"(?:[^"\\]++|\\.)*+"')
 
@@ -71,12 +75,20 @@ def store_upload(
     cluster.adapter().queue(*queue)
     store, keys, now = _store(), Keys.load(), time.time()
     delete_expired()
-    if len(store.folders()) >= MAX_STORED_UPLOADS:
+    names, owner = store.folders(), _owner_tag(cluster)
+    own_count = sum(f"-{owner}" in name for name in names)
+    # A user gets at most half of what the others leave, and so cannot block their imports.
+    if cluster.principal is not None and own_count and own_count >= MAX_STORED_UPLOADS - len(names):
+        raise BackupError(
+            _("%d of your uploads are waiting to be imported. Import them, or wait a day until they expire.")
+            % own_count
+        )
+    if len(names) >= MAX_STORED_UPLOADS:
         raise BackupError(
             _("%d uploads are waiting to be imported. Import them, or wait a day until they expire.")
             % MAX_STORED_UPLOADS
         )
-    name = f"{int(now)}-{secrets.token_hex(8)}"
+    name = f"{int(now)}-{owner}{secrets.token_hex(5)}"
     try:
         parts, body_bytes = [], 0
         for number, blocks in enumerate(split_into_parts(_blocks(_messages(file, max_bytes))), 1):
@@ -131,6 +143,12 @@ def delete_expired() -> int:
             store.delete(name)
             deleted += 1
     return deleted
+
+
+def _owner_tag(cluster: Cluster) -> str:
+    """Return six hexadecimal digits for the user that loaded ``cluster``, or for the command line."""
+    user_id = "" if cluster.principal is None else str(cluster.principal.user.pk)
+    return hashlib.sha256(user_id.encode()).hexdigest()[:6]
 
 
 def _store() -> Store:

@@ -22,6 +22,7 @@ from django.utils import timezone
 from brokers.adapters.entries import BlockReader
 from brokers.adapters.exported_messages import encode_exported
 from brokers.adapters.interfaces.content import BatchPosition, SourceKey
+from brokers.backup_storage.errors import BackupError
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
@@ -31,6 +32,7 @@ from brokers.features.messages import uploads
 from brokers.features.messages.operations.import_messages import ImportMessages
 from brokers.framework.operations import runner, worker
 from brokers.models import Cluster, Operation
+from brokers.permissions.authorization import OPERATE
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent
@@ -155,6 +157,21 @@ def test_an_upload_belongs_to_one_queue_and_expires(
     tomorrow = time.time() + uploads.RETENTION_S + 1
     monkeypatch.setattr(time, "time", lambda: tomorrow)
     assert uploads.delete_expired() == 1
+
+
+def test_one_user_cannot_use_up_the_uploads(
+    row: Cluster, written: list[bytes], create_user: Callable[[str], User], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploads, "MAX_STORED_UPLOADS", 4)
+    for role, share in (("operator", 2), ("admin", 1)):
+        [cluster] = Cluster.objects.accessible_to(create_user(role), OPERATE, row.slug)
+        for _ in range(share):
+            assert uploads.NAME_PATTERN.fullmatch(uploads.store_upload(cluster, KEY, BytesIO(FILE)).name)
+        with pytest.raises(BackupError, match=f"{share} of your uploads"):
+            uploads.store_upload(cluster, KEY, BytesIO(FILE))
+    uploads.store_upload(row, KEY, BytesIO(FILE))
+    with pytest.raises(BackupError, match="4 uploads"):
+        uploads.store_upload(row, KEY, BytesIO(FILE))
 
 
 def test_dialog_shows_the_plan_after_the_upload(row: Cluster, written: list[bytes], operator: Client) -> None:
