@@ -207,7 +207,7 @@ CHANNEL_LAYERS: dict[str, dict[str, Any]] = {
 
 CACHES: dict[str, dict[str, Any]] = {
     # Holds the rate limit counters. With Redis they are shared by all web processes.
-    "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS_URL}
+    "default": {"BACKEND": "mqconsole.redis_cache.SignedRedisCache", "LOCATION": REDIS_URL}
     if REDIS_URL
     else {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
 }
@@ -284,6 +284,8 @@ MFA_FORMS = {
     "authenticate": "mqconsole.accounts.mfa.ThrottledAuthenticateForm",
     "reauthenticate": "mqconsole.accounts.mfa.ThrottledReauthenticateForm",
 }
+# allauth stores a single sign-on user's email address as unverified. No account is ever found by its address.
+MFA_ALLOW_UNVERIFIED_EMAIL = True
 MFA_SUPPORTED_TYPES = ["totp", "webauthn", "recovery_codes"]
 MFA_WEBAUTHN_ALLOW_INSECURE_ORIGIN = not MQ_HTTPS  # browsers allow this only for localhost
 MFA_TOTP_TOLERANCE = 1  # accept codes 30 seconds early or late, for clock drift
