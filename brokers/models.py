@@ -26,6 +26,7 @@ from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
 from brokers.adapters.interfaces.messages import Message, body_of
 from brokers.adapters.masked import Masker
 from brokers.adapters.types import Queue
+from brokers.backup_storage.keys import current_key_id
 from brokers.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
 from brokers.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
 from brokers.db.encrypted_fields import EncryptedJSONField
@@ -238,11 +239,13 @@ class Cluster(models.Model):
         """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
         Partial or damaged ones, the demo's, and the by-products of other operations must not silence the alerts.
-        Neither must a selective backup, which has only some queues or only the definitions.
+        Neither must a selective backup, which has only some queues or only the definitions, nor one that the
+        current key cannot restore.
         """
         scope = Q() if include_selective else Q(operation=None) | Q(operation__params__queues=None)
         return (
             self.backups.filter(scope, completed__isnull=False, partial=False, problem="", damage="")
+            .filter(key_id__in=("", current_key_id()))
             .exclude(name__in=Demo.objects.values("backup_name"))
             .exclude(operation__kind="restore-queue")
             .exclude(name__contains=Backup.STRANDED_MARKER)
@@ -490,6 +493,13 @@ class Backup(models.Model):
         default=0, help_text="Messages that were settled and discarded before they could be read."
     )
     encrypted = models.BooleanField(default=False)
+    key_id = models.CharField(
+        max_length=16,
+        blank=True,
+        default="",
+        db_default="",
+        help_text="ID of the signing key. Empty if unknown.",
+    )
     verified = models.DateTimeField(
         null=True, help_text="When the backup was last verified by a test restore."
     )
@@ -501,6 +511,11 @@ class Backup(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def has_other_key(self) -> bool:
+        """True if this process lacks the backup's key. It is not stored, because a shell's key can differ."""
+        return bool(self.key_id) and self.key_id != current_key_id()
 
     @property
     def unavailable(self) -> list[dict[str, Any]]:

@@ -9,6 +9,10 @@ class BackupError(ClusterError):
     """A backup cannot be written, read or validated. The message is shown to the operator."""
 
 
+class KeyMismatch(BackupError):
+    """A document names another signing key than the configured one."""
+
+
 class StoreFailed(BackupError):
     """The store reported an error, so the state of the file is unknown."""
 

@@ -2,6 +2,7 @@
 
 If ``MQ_BACKUP_KEY`` is set, backups are encrypted and signed with keys derived from it, and any console with
 that value can read them. Otherwise they are only signed, with a key derived from this console's secret key.
+That key is never accepted while ``MQ_BACKUP_KEY`` is set, or the secret key would be enough to forge a backup.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from cryptography.exceptions import InvalidTag
@@ -23,6 +25,7 @@ from brokers.environment import env
 from brokers.text.translatable import gettext as _
 
 KEY_ENV_VAR: Final = "MQ_BACKUP_KEY"
+KEY_ID_PATTERN: Final = re.compile("[0-9a-f]{16}")
 MIN_KEY_LENGTH: Final = 16
 NONCE_BYTES: Final = 12
 
@@ -34,6 +37,8 @@ class Keys:
     id: str
     signing: bytes
     encrypting: bytes | None
+    default_id: str = ""
+    """The ID of the keys that apply without ``MQ_BACKUP_KEY``, if that is set. Only error messages use it."""
 
     @classmethod
     def load(cls, secret_key: str | None = None) -> Self:
@@ -42,9 +47,10 @@ class Keys:
         A process without Django settings passes the console's ``secret_key``.
         """
         passphrase = env.MQ_BACKUP_KEY
+        secret = settings.SECRET_KEY if secret_key is None else secret_key
+        default = cls._derive(secret.encode(), with_encryption=False)
         if not passphrase:
-            secret = settings.SECRET_KEY if secret_key is None else secret_key
-            return cls._derive(secret.encode(), with_encryption=False)
+            return default
         if len(passphrase) < MIN_KEY_LENGTH:
             raise BackupError(
                 _(
@@ -58,7 +64,7 @@ class Keys:
                     "command": "openssl rand -base64 32",
                 }
             )
-        return cls._derive(passphrase.encode(), with_encryption=True)
+        return replace(cls._derive(passphrase.encode(), with_encryption=True), default_id=default.id)
 
     @classmethod
     def _derive(cls, secret: bytes, *, with_encryption: bool) -> Self:
@@ -100,3 +106,11 @@ class Keys:
                 _("cannot decrypt %(subject)s: it was modified or encrypted with another key")
                 % {"subject": label}
             ) from error
+
+
+def current_key_id() -> str:
+    """Return the ID of this process's keys, or an empty string if ``MQ_BACKUP_KEY`` is invalid."""
+    try:
+        return Keys.load().id
+    except BackupError:
+        return ""

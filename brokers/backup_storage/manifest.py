@@ -6,6 +6,7 @@ format, an unexpected file name or an excessive size.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
@@ -15,7 +16,7 @@ import msgspec
 from brokers.adapters.interfaces.content import DELAYED, MAX_POSITION, SourceKey, TimeIndex
 from brokers.adapters.stream_gaps import Gap, clip, count_messages
 from brokers.backup_storage.errors import BackupError
-from brokers.backup_storage.keys import Keys
+from brokers.backup_storage.keys import KEY_ID_PATTERN, Keys
 from brokers.backup_storage.signing import sign_document, verify_document
 from brokers.backup_storage.store import FILE_PATTERN, Store
 from brokers.text.translatable import gettext as _
@@ -219,6 +220,15 @@ def read_manifest(store: Store, name: str, keys: Keys) -> Manifest:
             % {"name": name, "other": manifest.name[:100]}
         )
     return manifest
+
+
+def read_key_id(store: Store, name: str) -> str:
+    """Return the unverified key ID in a manifest, or an empty string if it is corrupt. Raises BackupError."""
+    try:
+        key_id = json.loads(store.read(name, MANIFEST_FILE, MAX_MANIFEST_BYTES))["key"]
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return ""
+    return key_id if isinstance(key_id, str) and KEY_ID_PATTERN.fullmatch(key_id) else ""
 
 
 def _parse_manifest(content: Mapping[str, Any]) -> Manifest:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.text.translatable import gettext as _
 
@@ -22,6 +22,22 @@ def sign_document(content: Mapping[str, Any], keys: Keys, payload_key: str) -> b
     """Return a JSON envelope with the key ID, the signature, and ``content`` under ``payload_key``."""
     body = canonical_json(content)
     return json.dumps({"key": keys.id, "signature": keys.sign(body), payload_key: json.loads(body)}).encode()
+
+
+def describe_key_mismatch(subject: str, key_id: str, keys: Keys) -> str:
+    """Return why ``keys`` cannot read ``subject``, which was signed with the key ``key_id``, and the remedy."""
+    if key_id and key_id == keys.default_id:
+        text = _(
+            "%(subject)s was signed with another key (%(key)s; this console uses %(own)s), because "
+            "MQ_BACKUP_KEY was not set when it was created: to read it, run mqconsole with MQ_BACKUP_KEY unset"
+        )
+    else:
+        text = _(
+            "%(subject)s was signed with another key (%(key)s; this console uses %(own)s): set MQ_BACKUP_KEY "
+            "to the value used when it was created or, if there was none, unset it and use the MQ_SECRET_KEY of "
+            "that time"
+        )
+    return text % {"subject": subject, "key": key_id[:16], "own": keys.id}
 
 
 def verify_document(
@@ -60,13 +76,7 @@ def verify_document(
             % {"subject": parent_description, "format": version, "newest": max_version}
         )
     if key != keys.id:
-        raise BackupError(
-            _(
-                "%(subject)s was signed with another key (%(key)s; this console uses %(own)s): set "
-                "MQ_BACKUP_KEY (or MQ_SECRET_KEY) to the value used when it was created"
-            )
-            % {"subject": parent_description, "key": str(key)[:16], "own": keys.id}
-        )
+        raise KeyMismatch(describe_key_mismatch(parent_description, str(key), keys))
     if not keys.verify(canonical_json(content), signature):
         raise BackupError(_("%(subject)s was modified after it was signed") % {"subject": description})
     try:

@@ -18,11 +18,19 @@ from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
+from brokers.management.interruption import (
+    DEFAULT_CLUSTER,
+    Interrupted,
+    command_key,
+    describe_controls,
+    find_interrupted,
+    is_resumable,
+    run_interruptibly,
+)
 from brokers.management.options import read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
 
-DEFAULT_CLUSTER: Final = "local"
 PROGRESS_BAR_WIDTH: Final = 30
 PARTIAL_EXIT_STATUS: Final = 3
 
@@ -56,12 +64,34 @@ class ClusterCommand(BaseCommand):
             raise CommandError(f"Cluster {slug!r} does not exist. Available clusters: {slugs}.")
         try:
             self.handle_cluster(cluster, options)
+        except runner.AlreadyInProgress as error:
+            message, operation = str(error), error.operation
+            if operation is not None and is_resumable(operation):
+                message += f"\nOperation {operation.pk} is {operation.state}. {describe_controls(operation)}"
+            raise CommandError(message) from error
         except (ValueError, ClusterError) as error:
             raise CommandError(str(error)) from error
+        except KeyboardInterrupt:
+            raise Interrupted("The command was stopped.") from None
 
     def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
         """Run the command. A ``ClusterError`` or ``ValueError`` is reported without a traceback."""
         raise NotImplementedError
+
+    def resume_interrupted(self, cluster: Cluster, options: Mapping[str, Any]) -> Operation | None:
+        """Return the operation that an earlier run of this command line has left unfinished, ready to run."""
+        key = command_key(self.__module__, options)
+        operation = None if options["dry_run"] else find_interrupted(cluster, key)
+        if operation is not None:
+            if (options.get("rate") or 0) > 0:
+                worker.set_rate(operation, options["rate"])
+            self.resume(operation)
+        return operation
+
+    def resume(self, operation: Operation) -> None:
+        """Prepare a paused operation to run in this process, whose environment can differ from a worker's."""
+        self.stderr.write(f"Resuming operation {operation.pk} ({operation.title}).", str)
+        worker.resume(operation, dispatch=False)
 
     def confirm_or_preview(
         self,
@@ -73,19 +103,27 @@ class ClusterCommand(BaseCommand):
     ) -> Operation | None:
         """Plan an operation and return it confirmed, or print the plan and return None for ``--dry-run``.
 
+        If the same command line was interrupted earlier, return its operation instead.
         ``json_keys`` are the resolved parameters (or ``lines`` and ``warnings``) that ``--dry-run --json`` prints.
         Raises ``CommandError`` if the plan is rejected.
         """
         rate = options.get("rate") or None
         if rate is not None and rate < 0:
             raise CommandError(f"--rate must not be negative, but is {rate}.")
+        if (operation := self.resume_interrupted(cluster, options)) is not None:
+            return operation
         plan = kind.plan(cluster, cluster.adapter(), params)
         if plan.refusal:
             if options["dry_run"] and plan.risks and not options["json"]:
                 self.stdout.write(format_plan(plan))
             raise CommandError(plan.refusal)
         if not options["dry_run"]:
-            return runner.confirm(kind, cluster, plan, reason=options.get("reason", ""), rate=rate)
+            key = command_key(self.__module__, options)
+            operation = runner.confirm(
+                kind, cluster, plan, reason=options.get("reason", ""), rate=rate, request=key
+            )
+            print_notices(self, operation)
+            return operation
         if options["json"] and json_keys:
             values = {**plan.params.model_dump(), "lines": plan.lines, "warnings": plan.warnings}
             self.stdout.write(json.dumps({key: values[key] for key in json_keys}))
@@ -153,13 +191,16 @@ def run_and_report(command: BaseCommand, operation: Operation, as_json: bool) ->
 
 
 def run_operation(operation: Operation, command: BaseCommand | None = None) -> None:
-    """Run a confirmed operation in this process until it ends, successfully or not.
+    """Run a confirmed operation in this process until it ends, successfully or not. Raises ``Interrupted``.
 
     With a ``command``, write the operation's instructions to its standard error, or a progress bar on a terminal.
     """
     kind = OPERATION_TYPES[operation.kind]
     if not isinstance(kind, BackgroundOperation):
-        runner.run(operation)
+        try:
+            runner.run(operation)
+        except KeyboardInterrupt:
+            raise Interrupted(operation.error or "The command was stopped.") from None
         return
     has_instructions = kind.has_instructions
     has_progress_bar = command is not None and command.stderr.isatty() and not has_instructions
@@ -176,9 +217,11 @@ def run_operation(operation: Operation, command: BaseCommand | None = None) -> N
             bar = ("#" * (PROGRESS_BAR_WIDTH * current.progress // 100)).ljust(PROGRESS_BAR_WIDTH, ".")
             command.stderr.write(f"\r[{bar}] {current.progress:3} % {current.step[:60]:60}", ending="")
 
-    worker.run_to_completion(operation, show_progress)
-    if command is not None and has_progress_bar:
-        command.stderr.write("")
+    try:
+        run_interruptibly(kind, operation, show_progress)
+    finally:
+        if command is not None and has_progress_bar:
+            command.stderr.write("")
 
 
 def print_result(command: BaseCommand, operation: Operation, as_json: bool, **extra_json: Any) -> None:

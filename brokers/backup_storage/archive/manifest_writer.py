@@ -29,7 +29,7 @@ from brokers.backup_storage.archive.manifest import (
 )
 from brokers.backup_storage.archive.queue_index import ArchivedLogs
 from brokers.backup_storage.archive.store import IDENTITY_FILE, ArchiveStore, Fence, check_epoch
-from brokers.backup_storage.errors import BackupError, StoreFailed
+from brokers.backup_storage.errors import BackupError, KeyMismatch, StoreFailed
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import get_file, put_file
 from brokers.text.translatable import gettext as _
@@ -251,6 +251,15 @@ def verify_archive_identity(store: ArchiveStore, keys: Keys, name: str) -> Archi
     except BackupError as error:
         if is_identified:
             return None
+        if isinstance(error, KeyMismatch):
+            raise KeyMismatch(
+                _(
+                    "archive %s was signed with another key, so it cannot be continued: if you have set or changed "
+                    "MQ_BACKUP_KEY, start a new archive with 'mqconsole archive on --new'; otherwise use the "
+                    "previous MQ_BACKUP_KEY or, if there was none, the previous MQ_SECRET_KEY"
+                )
+                % name
+            ) from error
         raise BackupError(
             _(
                 "cannot find archive %(name)s in %(store)s (%(error)s); mount the store, or start a new archive "

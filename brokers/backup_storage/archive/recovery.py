@@ -84,6 +84,14 @@ class RecoveryPoint:
         return [gap for gap in self.gaps if keys is None or gap.queue in keys]
 
 
+def _format_time(timestamp: float) -> str:
+    """Format a Unix time with milliseconds, because a time can miss the archived range by less than a second."""
+    try:
+        return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S.%f}"[:-3] + " UTC"
+    except (ValueError, OverflowError, OSError):
+        return f"Unix time {timestamp}"
+
+
 class ArchiveReader:
     """Reads one archive. Raises BackupError if its head file is corrupt or has an invalid signature."""
 
@@ -118,11 +126,8 @@ class ArchiveReader:
                 _("archive %s is not complete yet: it has no restorable point in time") % self.name
             )
         if not head.earliest <= timestamp <= head.moment:
-            start, end = (datetime.fromtimestamp(at, UTC) for at in (head.earliest, head.moment))
-            raise BackupError(
-                f"archive {self.name} covers {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S} UTC "
-                f"(Unix time {head.earliest:.3f} to {head.moment:.3f}), but {timestamp:.3f} was requested"
-            )
+            start, end, requested = map(_format_time, (head.earliest, head.moment, timestamp))
+            raise BackupError(f"archive {self.name} covers {start} to {end}, but {requested} was requested")
         segment, last_round = self._round_at(timestamp)
         while head.needs_earlier_round(last_round):
             segment, last_round = self._round_at(math.nextafter(last_round.moment, 0.0))

@@ -129,8 +129,9 @@ class ArchiverService:
         if keys.id != config.key_id:
             raise BackupError(
                 _(
-                    "this machine does not have the key of archive %s: set MQ_BACKUP_KEY to the console's value, "
-                    "or MQ_SECRET_KEY if the console has no backup key, and restart the broker"
+                    "this machine does not have the key of archive %s: if the console's key has changed, start a "
+                    "new archive with 'mqconsole archive on --new'; otherwise set MQ_BACKUP_KEY to the console's "
+                    "value, or MQ_SECRET_KEY if the console has no backup key, and restart the broker"
                 )
                 % config.name
             )

@@ -41,11 +41,15 @@ def prune(schedule: BackupSchedule) -> None:
 def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, monthly: int) -> list[Backup]:
     """Return the finished ``backups`` that may be deleted, newest first.
 
-    The retention rules are applied to all backups, and again to the complete ones alone. A partial or damaged
+    The retention rules are applied to all backups, and again to the complete ones alone. A partial or unreadable
     backup therefore never displaces a complete one.
     """
     newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
-    complete = [backup for backup in newest_first if not (backup.partial or backup.problem or backup.damage)]
+    complete = [
+        backup
+        for backup in newest_first
+        if not (backup.partial or backup.problem or backup.damage or backup.has_other_key)
+    ]
     limits = (last, daily, weekly, monthly)
     retained = {
         id(backup) for group in (newest_first, complete) for backup in _select_retained(group, *limits)

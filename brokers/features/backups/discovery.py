@@ -66,6 +66,7 @@ def import_backup(cluster: Cluster, manifest: Manifest) -> Backup:
             stored=manifest.stored,
             removed_messages=sum(queue.gone for queue in manifest.queues),
             encrypted=manifest.encrypted,
+            key_id=Keys.load().id,  # The caller has verified or signed the manifest with this key.
         )
         BackupQueue.objects.bulk_create(
             BackupQueue(

@@ -6,9 +6,10 @@ import logging
 from typing import Final
 
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
-from brokers.backup_storage.keys import Keys
-from brokers.backup_storage.manifest import MANIFEST_FILE, read_manifest
+from brokers.backup_storage.keys import Keys, current_key_id
+from brokers.backup_storage.manifest import MANIFEST_FILE, MAX_MANIFEST_BYTES, read_key_id, read_manifest
 from brokers.backup_storage.parts import fetch_verified
+from brokers.backup_storage.signing import describe_key_mismatch
 from brokers.backup_storage.store import Store
 from brokers.models import Backup, Cluster
 from brokers.text.translatable import gettext as _
@@ -41,6 +42,51 @@ def store_mismatch(store: Store) -> str:
     ) % {"store": store.url}
 
 
+def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str:
+    """Return the risk of writing a backup with ``keys`` if the latest one has another key, or an empty string.
+
+    An unattended backup continues with a new key, but never stops encrypting on its own.
+    """
+    completed = Backup.objects.filter(completed__isnull=False)
+    # Recoveries and imported definitions are written with any key, so they do not show which one is intended.
+    latest = completed.filter(operation__kind="backup").first() or completed.filter(operation=None).first()
+    if latest is None:
+        return ""
+    if latest.encrypted and keys.encrypting is None:
+        return _(
+            "MQ_BACKUP_KEY is not set, but the latest backup is encrypted. The new backup would expose messages "
+            "and password hashes, and a console that has the key could not restore it. Set MQ_BACKUP_KEY to the "
+            "console's value."
+        )
+    try:
+        _record_key_id(store, latest)
+    except BackupError as error:
+        logger.info("the key of backup %s is unknown: %s", latest.name, error)
+    if is_unattended or latest.key_id in ("", keys.id):
+        return ""
+    return _(
+        "The latest backup was signed with another key. Unless you have set or changed the console's key, it "
+        "could not restore the new backup. Check MQ_BACKUP_KEY and MQ_SECRET_KEY."
+    )
+
+
+def key_problem(backup: Backup) -> str:
+    """Return why the key of this process cannot restore ``backup``, or an empty string."""
+    if not backup.has_other_key:
+        return ""
+    try:
+        return describe_key_mismatch(_("backup %(name)s") % {"name": backup.name}, backup.key_id, Keys.load())
+    except BackupError as error:
+        return str(error)
+
+
+def _record_key_id(store: Store, backup: Backup) -> None:
+    """Store the key ID of a backup that release 0.9 has registered without it. Raises BackupError."""
+    if not backup.key_id:
+        backup.key_id = read_key_id(store, backup.name)
+        Backup.objects.filter(pk=backup.pk).update(key_id=backup.key_id)
+
+
 def check_backup(store: Store, backup: Backup) -> None:
     """Record whether a file of a completed backup is missing or has the wrong size. Raises BackupError."""
     sizes = store.sizes(backup.name)
@@ -55,6 +101,8 @@ def check_backup(store: Store, backup: Backup) -> None:
     if damage != backup.damage:
         backup.damage = damage
         Backup.objects.filter(pk=backup.pk).update(damage=damage)
+    if 0 < sizes.get(MANIFEST_FILE, 0) <= MAX_MANIFEST_BYTES:
+        _record_key_id(store, backup)
 
 
 def check_backups(cluster: Cluster) -> bool:
@@ -75,7 +123,8 @@ def verify_newest(cluster: Cluster) -> bool:
         return False
     store = Store()
     completed = cluster.backups.filter(completed__isnull=False, scheduled=True, problem="", damage="")
-    for backup in completed.order_by("partial", "-created"):
+    # A backup with another key is not damaged: it is usable again with that key.
+    for backup in completed.filter(key_id__in=("", current_key_id())).order_by("partial", "-created"):
         try:
             remaining_bytes = MAX_VERIFIED_BYTES
             for file in read_manifest(store, backup.name, Keys.load()).files:

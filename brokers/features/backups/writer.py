@@ -202,7 +202,7 @@ class BackupWriter:
         )
         backup.definitions = asdict(file)
         backup.cluster_uid = uid
-        backup.encrypted = self._keys.encrypting is not None
+        backup.encrypted, backup.key_id = self._keys.encrypting is not None, self._keys.id
         backup.cut = datetime.fromtimestamp(result.time, UTC)
         backup.save()
 
@@ -392,7 +392,7 @@ def finish(
     backup.messages = manifest.messages
     backup.size, backup.stored = manifest.bytes, manifest.stored
     backup.removed_messages = sum(queue.removed_messages for queue in queues)
-    backup.partial = manifest.partial
+    backup.partial, backup.key_id = manifest.partial, keys.id
     backup.completed = timezone.now()
     backup.save()
 

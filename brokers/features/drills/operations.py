@@ -47,6 +47,7 @@ class Drill(BackgroundOperation[DrillParameters]):
     access = WRITES_CLUSTER
     parameter_model = DrillParameters
     unit: ClassVar[str] = ""
+    cancels_on_interrupt = True
 
     def target(self, params: DrillParameters) -> str:
         return params.drill_target.title

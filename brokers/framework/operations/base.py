@@ -368,6 +368,8 @@ class BackgroundOperation(OperationType[P]):
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
     has_instructions: ClassVar[bool] = False
     """True if the step notes are instructions for the user, so commands print all of them."""
+    cancels_on_interrupt: ClassVar[bool] = False
+    """True if Ctrl-C in a command cancels the operation instead of pausing it, because a new run can replace it."""
 
     @abstractmethod
     def steps(self, cluster: Cluster, job: Job[P]) -> Generator[Step, None, dict[str, Any]]:

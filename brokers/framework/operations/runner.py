@@ -39,6 +39,9 @@ UNKNOWN_TYPE_TIMEOUT: Final = timedelta(days=7)
 class AlreadyInProgress(RequestRejected):
     """An operation of the same type is already in progress on the same target."""
 
+    operation: Operation | None = None
+    """The operation that is in progress, if it is known."""
+
 
 class IdempotencyKeyReused(RequestRejected):
     """An idempotency key was sent again with a different request."""
@@ -83,9 +86,13 @@ def confirm(
                 request=request,
             )
     except IntegrityError:
-        raise AlreadyInProgress(
+        error = AlreadyInProgress(
             _("The same operation is already in progress; see Operations. Nothing was changed.")
-        ) from None
+        )
+        error.operation = Operation.objects.filter(
+            cluster=cluster, kind=kind.name, target=target, state__in=Operation.OPEN_STATES
+        ).first()
+        raise error from None
 
 
 def plan_and_confirm(
@@ -173,6 +180,9 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)
         span.set_error(str(error))
+    except KeyboardInterrupt:
+        fail(operation, _("The operation was interrupted. The change may or may not have been applied."))
+        raise
     except BaseException:
         operation.state, operation.error = Operation.State.FAILED, _("internal error; see the console log")
         _finish(operation)

@@ -129,8 +129,8 @@ def cancel(operation: Operation) -> None:
         start(operation)
 
 
-def resume(operation: Operation) -> None:
-    """Resume a paused operation, or withdraw a pending pause request."""
+def resume(operation: Operation, *, dispatch: bool = True) -> None:
+    """Resume a paused operation, or withdraw a pending pause request. Without ``dispatch``, the caller runs it."""
     queryset = Operation.objects.filter(pk=operation.pk)
     if not queryset.filter(state=State.PAUSED).update(
         state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()
@@ -138,7 +138,8 @@ def resume(operation: Operation) -> None:
         queryset.filter(control_request=Operation.ControlRequest.PAUSE).update(
             control_request="", changed=timezone.now()
         )
-    start(operation)
+    if dispatch:
+        start(operation)
 
 
 def set_rate(operation: Operation, rate: int | None) -> None:

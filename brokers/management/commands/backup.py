@@ -22,7 +22,7 @@ from brokers.backup_storage.store import Store
 from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.discovery import list_unregistered, read_manifests
-from brokers.features.backups.integrity import check_backups
+from brokers.features.backups.integrity import check_backups, key_problem
 from brokers.features.backups.operations.backup import AdoptBackups, partial_warnings
 from brokers.features.backups.operations.scheduling import (
     SCHEDULE_LIMITS,
@@ -42,6 +42,7 @@ from brokers.management.common import (
     add_time_option,
     parameters_from_options,
     plan_and_run,
+    print_notices,
     run_and_report,
 )
 from brokers.management.options import add_parameter_options
@@ -60,7 +61,9 @@ class Command(ClusterCommand):
         create = subcommands.add("create", "create a backup")
         add_backup_selection_options(create)
         create.add_argument("--no-messages", action="store_true", help="back up only the definitions")
-        add_risk_option(create, "write to a store that has none of the earlier backups")
+        add_risk_option(
+            create, "use a store that has none of the earlier backups, or another key than the latest one"
+        )
 
         subcommands.add("list", "list the backups of the cluster")
 
@@ -112,7 +115,12 @@ class Command(ClusterCommand):
             case "create":
                 selection, risks = _selection(options), options["accept_risk"]
                 operation = schedule.start(cluster, selection, dispatch=False, accept_risks=risks)
-                run_and_report(self, operation, options["json"])
+                print_notices(self, operation)
+                try:
+                    run_and_report(self, operation, options["json"])
+                finally:  # A partial backup is usable too.
+                    if "name" in operation.result and not options["json"]:
+                        self.stdout.write(f"Backup: {operation.result['name']}")
             case "list":
                 self._list(cluster, options["json"])
             case "search":
@@ -152,13 +160,15 @@ class Command(ClusterCommand):
             {
                 "name": backup.name,
                 "cut": backup.cut and backup.cut.isoformat(),
-                "complete": backup.completed is not None and not backup.partial and not backup.damage,
+                "complete": backup.completed is not None
+                and not (backup.partial or backup.damage or backup.has_other_key),
                 "partial": backup.partial,
                 "messages": backup.messages,
                 "bytes": backup.size,
                 "stored": backup.stored,
                 "verified": backup.verified and backup.verified.isoformat(),
-                "problem": backup.damage or backup.problem,
+                "problem": backup.damage or key_problem(backup) or backup.problem,
+                "needs_other_key": backup.has_other_key,
             }
             for backup in cluster.backups.all()
         ]
@@ -167,7 +177,8 @@ class Command(ClusterCommand):
             return
         for row in rows:
             state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
-            state = f"damaged ({row['problem']})" if row["problem"] else state
+            if row["problem"]:
+                state = f"{'needs another key' if row['needs_other_key'] else 'damaged'} ({row['problem']})"
             verification = f"verified {row['verified']}" if row["verified"] else "never verified"
             self.stdout.write(
                 f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {verification}"
@@ -200,7 +211,8 @@ class Command(ClusterCommand):
                 names.append(candidate.name)
         if not names:
             raise CommandError(
-                f"{Store().url} has no backup to adopt. Run 'mqconsole backup scan' for details."
+                f"{Store().url} has no backup to adopt. 'mqconsole backup list' shows the registered backups, "
+                "and 'mqconsole backup scan' the others."
             )
         operation = plan_and_run(
             AdoptBackups(), cluster, AdoptBackups.parameter_model.load({"backups": names})
@@ -223,6 +235,8 @@ class Command(ClusterCommand):
         if as_json:
             self.stdout.write(json.dumps(rows))
             return
+        if not rows:
+            self.stderr.write(f"{Store().url} has no unregistered backups. See 'mqconsole backup list'.", str)
         for row in rows:
             details = row["problem"] or f"{row['cluster']}  {row['messages']} messages  {row['cut']}"
             self.stdout.write(f"{row['name']}  {details}{'  partial' if row['partial'] else ''}")

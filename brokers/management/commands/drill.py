@@ -10,13 +10,13 @@ from django.core.management.base import CommandError
 from brokers.features.drills.evidence import Objective
 from brokers.features.drills.operations import Drill
 from brokers.features.drills.stages import FAULTS
-from brokers.framework.operations import worker
 from brokers.management.common import (
     ClusterCommand,
     add_run_options,
     parameters_from_options,
     run_and_report,
 )
+from brokers.management.interruption import Interrupted
 from brokers.models import Cluster
 
 
@@ -66,9 +66,7 @@ class Command(ClusterCommand):
             return
         try:
             run_and_report(self, operation, options["json"])
-        except KeyboardInterrupt:
-            # The fault has already been reverted, so the next worker only has to record the cancellation.
-            worker.cancel(operation)
+        except Interrupted:
             raise CommandError("The drill was interrupted, and its fault was reverted.") from None
         verdict = operation.result.get("verdict")
         if verdict is not None and not verdict["met"]:

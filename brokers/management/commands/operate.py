@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import json
 from argparse import SUPPRESS, ArgumentParser
 from typing import Any, Final, get_args
 
-from brokers.framework.operations import OPERATION_TYPES
+from django.core.management.base import CommandError
+
+from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.framework.operations.base import BackgroundOperation, with_secret
 from brokers.framework.operations.parameters import RiskType
-from brokers.management.common import ClusterCommand, add_run_options, parameters_from_options, run_and_report
+from brokers.management.common import (
+    ClusterCommand,
+    add_run_options,
+    parameters_from_options,
+    print_result,
+    run_and_report,
+    run_operation,
+)
+from brokers.management.interruption import is_resumable
 from brokers.management.options import add_parameter_options
-from brokers.models import Cluster
+from brokers.models import Cluster, Operation
 
 FLAG_OVERRIDES: Final = {"reason": "--close-reason", "addresses": "--address"}
 """Option names for parameters that collide with this command's own options, or have no regular singular."""
@@ -23,6 +34,17 @@ class Command(ClusterCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser, metavar="OPERATION", required=False)
+        control = parser.add_mutually_exclusive_group()
+        control.add_argument(
+            "--resume",
+            dest="resume_id",
+            type=int,
+            metavar="ID",
+            help="resume a paused operation, and wait for it",
+        )
+        control.add_argument(
+            "--cancel", dest="cancel_id", type=int, metavar="ID", help="cancel an unfinished operation"
+        )
         for name in _titles():
             kind = OPERATION_TYPES[name]
             subparser = subcommands.add(name, _summary(type(kind)))
@@ -35,7 +57,10 @@ class Command(ClusterCommand):
             add_run_options(subparser, rate_unit=kind.unit if isinstance(kind, BackgroundOperation) else "")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if options["action"]:
+        has_id = options["resume_id"] is not None or options["cancel_id"] is not None
+        if options["action"] and has_id:
+            raise CommandError(f"--resume and --cancel cannot be combined with {options['action']}.")
+        if options["action"] or has_id:
             super().handle(*args, **options)
             return
         titles = _titles()
@@ -45,6 +70,9 @@ class Command(ClusterCommand):
         self.stdout.write("\nRun 'mqconsole operate OPERATION --help' for the options of an operation.")
 
     def handle_cluster(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        if not options["action"]:
+            self._control(cluster, options)
+            return
         kind = OPERATION_TYPES[options["action"]]
         params = parameters_from_options(kind, options)
         if accepted_risks := options.get("accept_risk"):
@@ -53,6 +81,32 @@ class Command(ClusterCommand):
         if operation is not None:
             with with_secret(params.reveal_secret()):
                 run_and_report(self, operation, options["json"])
+
+    def _control(self, cluster: Cluster, options: dict[str, Any]) -> None:
+        """Resume or cancel an operation in this process, so that neither needs the console's worker."""
+        is_cancellation = options["cancel_id"] is not None
+        pk = options["cancel_id" if is_cancellation else "resume_id"]
+        operation = cluster.operations.filter(pk=pk).first()
+        if operation is None:
+            raise CommandError(f"Cluster {cluster.slug!r} has no operation {pk}. Check the ID and --cluster.")
+        if not is_resumable(operation):
+            raise CommandError(
+                f"Operation {pk} ({operation.state}) has ended or does not run in the background."
+            )
+        if not is_cancellation:
+            self.resume(operation)
+            run_and_report(self, operation, options["json"])
+            return
+        worker.cancel(operation)
+        run_operation(operation, self)  # An interrupted step must be rolled back.
+        if operation.state != Operation.State.CANCELLED:
+            print_result(self, operation, options["json"])
+        elif options["json"]:
+            self.stdout.write(
+                json.dumps({"operation": pk, "state": operation.state, "error": operation.error})
+            )
+        else:
+            self.stdout.write(f"Canceled operation {pk} ({operation.title}). Completed work is not undone.")
 
 
 def _titles() -> dict[str, str]:

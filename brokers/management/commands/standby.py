@@ -36,12 +36,12 @@ from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, P
 from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.verification import Outcome, verify_outcome
 from brokers.management.common import (
-    DEFAULT_CLUSTER,
     add_run_options,
     format_plan,
     parameters_from_options,
     run_and_report,
 )
+from brokers.management.interruption import DEFAULT_CLUSTER
 from brokers.management.options import add_parameter_options, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation

@@ -178,7 +178,7 @@ def test_time_outside_the_archive_is_rejected(row: Cluster, logs: FakeLogs, oper
     create_archive(row)
     response = operator.post(RECOVER_URL, {"at": "2020-01-01T00:00:00", "scope": "all"})
     assert response.status_code == 409
-    assert "but 1577836800.000 was requested" in response.content.decode()
+    assert "but 2020-01-01 00:00:00.000 UTC was requested" in response.content.decode()
     assert operator.post(RECOVER_URL, {"at": "nonsense", "scope": "all"}).status_code == 409
 
 
@@ -322,6 +322,19 @@ def test_an_encrypted_archive_needs_its_key(
     monkeypatch.setenv("MQ_BACKUP_KEY", "another key that is long enough")
     with pytest.raises(CommandError, match="signed with another key"):
         call_command("archive", "on")
+
+
+def test_setting_the_key_asks_for_a_new_archive(
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_archive(row)
+    monkeypatch.setenv("MQ_BACKUP_KEY", "a key that is long enough")
+    runner.refresh(row)
+    problem = row.archives.get().problem
+    assert "archive on --new" in problem
+    assert "mount" not in problem
+    call_command("archive", "on", "--new")
+    assert row.archives.get(enabled=True).encrypted
 
 
 def test_a_cluster_without_logs_has_no_archive(

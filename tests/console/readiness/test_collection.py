@@ -83,6 +83,8 @@ def test_only_readable_whole_backups_count(row: Cluster, content: FakeContent, s
         assert collect_facts(row).evidence["backup"].has_passed == (state == "done")
     settings.SECRET_KEY = "another key"
     row.save()  # Only the backup still needs the previous key.
+    assert [copy.method for copy in collect_facts(row).copies] == ["replay"]
+    Backup.objects.update(key_id="")  # as release 0.9 has stored it
     assert collect_facts(row).copies[0].problem
     Backup.objects.update(partial=True)
     assert [copy.method for copy in collect_facts(row).copies] == ["replay"]

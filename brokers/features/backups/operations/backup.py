@@ -32,7 +32,7 @@ from brokers.features.backups.discovery import (
     list_unregistered,
     read_manifests,
 )
-from brokers.features.backups.integrity import check_backup, store_mismatch
+from brokers.features.backups.integrity import check_backup, key_change, store_mismatch
 from brokers.features.backups.writer import BackupWriter, list_skipped_queues
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
@@ -86,6 +86,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
     access = WRITES_CLUSTER
     parameter_model = BackUpParameters
     unit: ClassVar[str] = "bytes"
+    cancels_on_interrupt = True  # A paused backup would block the scheduled ones.
 
     def target(self, params: BackUpParameters) -> str:
         return describe_selection(params.queues)
@@ -174,7 +175,8 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                 "before it was enabled or through the default exchange."
             )
             warnings.append(text % format_queue_names(incomplete, MAX_LISTED_QUEUES))
-        risks = (Risk("loss", mismatch),) if (mismatch := store_mismatch(store)) else ()
+        changed_key = key_change(store, keys, is_unattended=params.scheduled or params.console_only)
+        risks = tuple(Risk("loss", text) for text in (store_mismatch(store), changed_key) if text)
         return Plan(tuple(lines), tuple(warnings), params=resolved, risks=risks)
 
     def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
@@ -188,10 +190,10 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             },
         )
         keys = Keys.load()
-        if backup.cut is not None and backup.encrypted != (keys.encrypting is not None):
-            raise BackupError(
-                gettext("MQ_BACKUP_KEY was set or unset during this backup; create a new backup")
-            )
+        if backup.has_other_key or (
+            backup.cut is not None and backup.encrypted != (keys.encrypting is not None)
+        ):
+            raise BackupError(gettext("MQ_BACKUP_KEY was changed during this backup; create a new backup"))
         total = None
         last = 0
         first_positions: dict[Any, int] = dict(
@@ -456,6 +458,7 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
     parameter_model = RecoveryParameters
     public = False
     unit: ClassVar[str] = ""
+    cancels_on_interrupt = True
 
     def target(self, params: RecoveryParameters) -> str:
         moment = datetime.fromtimestamp(params.at, UTC)

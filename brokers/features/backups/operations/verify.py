@@ -76,6 +76,7 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
     parameter_model = VerifyParameters
     target_template = "backup {backup}"
     unit: ClassVar[str] = ""
+    cancels_on_interrupt = True
 
     def extra_access(self, row: models.Cluster, params: VerifyParameters) -> Iterator[Access]:
         yield Access(writes=(owner_of_backup(row, params.backup),))

@@ -21,6 +21,7 @@ from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
 from brokers.features.backups import console_database, schedule
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES, import_definitions
+from brokers.features.backups.integrity import key_problem
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup
 from brokers.features.backups.renaming import parse_lines
@@ -113,6 +114,7 @@ class BackupPage(Page):
         return {
             "backup": backup,
             "missing": backup is None,
+            "key_problem": key_problem(backup) if backup else "",
             "queues": queues[:MAX_QUEUES_SHOWN],
             "has_more_queues": len(queues) > MAX_QUEUES_SHOWN,
             "unavailable": backup.unavailable[:MAX_QUEUES_SHOWN] if backup else [],

@@ -1,0 +1,153 @@
+"""Ctrl-C in a command that runs an operation, and how the operation is continued afterward.
+
+The console's worker takes over a background operation whose process has exited. An interrupted command therefore
+pauses or cancels its operation first. See docs/automation.md#interrupt-a-command.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from django.core.management.base import CommandError
+from django.utils.crypto import salted_hmac
+
+from brokers.db import leases
+from brokers.framework.operations import OPERATION_TYPES, worker
+from brokers.framework.operations.base import BackgroundOperation
+from brokers.models import Cluster, Operation
+
+DEFAULT_CLUSTER: Final = "local"
+INTERRUPTED_EXIT_STATUS: Final = 128 + signal.SIGINT
+STDERR_DESCRIPTOR: Final = 2
+COMMAND_KEY_PREFIX: Final = "command-"
+NEUTRAL_OPTIONS: Final = frozenset(
+    {"dry_run", "json", "rate", "reason"}
+    | {"force_color", "no_color", "skip_checks", "stderr", "stdout", "traceback", "verbosity"}
+)
+"""Options that can differ between two runs of the same command."""
+
+
+class Interrupted(CommandError):
+    """The user has pressed Ctrl-C. The message reports the state of the operation."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, returncode=INTERRUPTED_EXIT_STATUS)
+
+
+class _Paused(Exception):
+    """Ends the wait for an operation that an interrupt has paused."""
+
+
+def command_key(name: str, options: Mapping[str, Any]) -> str:
+    """Return the idempotency key of a command line.
+
+    An operation's parameters cannot identify its command, because a plan resolves them differently each time.
+    """
+    text = json.dumps(
+        [name, sorted(item for item in options.items() if item[0] not in NEUTRAL_OPTIONS)], default=str
+    )
+    # The digest is keyed, because an option can contain a password.
+    return COMMAND_KEY_PREFIX + salted_hmac(__name__, text, algorithm="sha256").hexdigest()[:32]
+
+
+def find_interrupted(cluster: Cluster, key: str) -> Operation | None:
+    """Return the unfinished background operation of the command ``key``, unless a process is running it."""
+    operations = cluster.operations.filter(
+        request=key, created_by=None, state__in=Operation.OPEN_STATES
+    ).exclude(control_request=Operation.ControlRequest.CANCEL)
+    operation = leases.unleased(operations, worker.LEASE_DURATION).first()
+    return operation if operation is not None and is_resumable(operation) else None
+
+
+def is_resumable(operation: Operation) -> bool:
+    kind = OPERATION_TYPES.get(operation.kind)
+    return operation.state in Operation.OPEN_STATES and isinstance(kind, BackgroundOperation)
+
+
+def describe_controls(operation: Operation) -> str:
+    """Return the commands that resume and cancel ``operation``."""
+    slug = operation.cluster.slug
+    command = "mqconsole operate" if slug == DEFAULT_CLUSTER else f"mqconsole operate --cluster {slug}"
+    return (
+        f"To resume it, run '{command} --resume {operation.pk}'. "
+        f"To cancel it, run '{command} --cancel {operation.pk}'."
+    )
+
+
+def run_interruptibly(
+    kind: BackgroundOperation[Any], operation: Operation, on_step: Callable[[Operation], None]
+) -> None:
+    """Run a background operation until it ends. On Ctrl-C, pause or cancel it and raise ``Interrupted``.
+
+    The first Ctrl-C takes effect at the next checkpoint, so that no step is repeated. The second one exits
+    at once, and leaves the request to the next process that takes the operation's lease.
+    """
+    stop = worker.cancel if kind.cancels_on_interrupt else worker.pause
+    is_interrupted = threading.Event()
+
+    def check_interrupt(current: Operation) -> None:
+        on_step(current)
+        if is_interrupted.is_set():
+            if current.state == Operation.State.PAUSED and not kind.cancels_on_interrupt:
+                raise _Paused
+            stop(operation)
+
+    try:
+        with _deferred_interrupt(is_interrupted), suppress(_Paused):
+            worker.run_to_completion(operation, check_interrupt)
+    except KeyboardInterrupt:
+        is_interrupted.set()
+        stop(operation)
+    # Also if the operation has ended in the meantime, because the command may have further operations to run.
+    if is_interrupted.is_set():
+        operation.refresh_from_db()
+        raise Interrupted(_describe_outcome(operation))
+
+
+def _describe_outcome(operation: Operation) -> str:
+    subject = f"Operation {operation.pk} ({operation.title})"
+    if (
+        operation.control_request == Operation.ControlRequest.CANCEL
+        or operation.state == Operation.State.CANCELLED
+    ):
+        return f"{subject} is canceled."
+    if operation.state not in Operation.OPEN_STATES:
+        return f"{subject} had already ended ({operation.state}): {operation.error or operation.step}"
+    lines = [f"{subject} is paused at {operation.progress} %.", describe_controls(operation)]
+    if operation.state != Operation.State.PAUSED:
+        lines[0] = (
+            f"{subject} will be paused. Work that it has started on the cluster can continue until then."
+        )
+    if operation.request.startswith(COMMAND_KEY_PREFIX):
+        lines.append("Repeating the original command also resumes it.")
+    return "\n".join(lines)
+
+
+@contextmanager
+def _deferred_interrupt(is_interrupted: threading.Event) -> Iterator[None]:
+    """Let the first SIGINT set ``is_interrupted`` instead of raising ``KeyboardInterrupt``."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+
+    def handle_signal(*_: object) -> None:
+        is_interrupted.set()
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        # sys.stderr is not reentrant. If it is a pipe, Ctrl-C may have ended its reader.
+        with suppress(OSError):
+            os.write(
+                STDERR_DESCRIPTOR, b"\nStopping after the current step. Press Ctrl-C again to exit now.\n"
+            )
+
+    signal.signal(signal.SIGINT, handle_signal)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
