@@ -21,18 +21,16 @@ from tests.cluster.machines import Machine, Machines, require_namespaces
 from tests.cluster.upgrade_clients import Clients, assert_received
 from tests.cluster.upgrade_sites import Sites, SitesWithConsole
 from tests.timeouts import until
-from tests.upgrade.releases import ENVIRONMENT, list_releases
+from tests.upgrade.releases import ENVIRONMENT, find_last_release
 
 RELEASE_FORMAT = NEWEST_FORMAT - 1
-*_, RELEASE = (item for item in list_releases() if item.read_manifest()["cluster_format"] == RELEASE_FORMAT)
-"""The last release with the previous cluster format. It remains that when the data of this code is stored."""
 with_console = pytest.mark.parametrize("sites", [SitesWithConsole], ids=["console"], indirect=True)
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require_namespaces()
-    return RELEASE.check_out(tmp_path_factory.mktemp("release"))
+    return find_last_release(RELEASE_FORMAT).check_out(tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
@@ -73,17 +71,7 @@ def restart(sites: Sites, clients: Clients, machine: Machine, source: Path) -> N
 
 
 def check_guarantees(sites: Sites, clients: Clients) -> None:
-    """Stop the clients, and look for their confirmed messages on both sites and in the archive."""
-    clients.wait_for_progress()
-    clients.stop()
-    clients.check_history()
-    clients.wait_until_forwarded()
-    archived = sites.recover(sites.wait_until_archived())
-    for queue, confirmed in clients.list_confirmed().items():
-        assert_received(confirmed, archived[queue], f"{queue} in the archive")
-    clients.check_site(sites.first, "primary")
-    sites.switch_over()
-    clients.check_site(sites.standby, "standby")
+    clients.check_guarantees(sites)
     assert sites.list_logged_faults() == []
 
 

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count, cycle
 from queue import Empty
-from typing import Final
+from typing import Any, Final
 
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT
 from brokers.embedded.engine.control import api
 from tests.bench.rawclient import RawClient
-from tests.cluster.machines import Machine
 from tests.cluster.mqtt import Device, connected
 from tests.cluster.traffic import Traffic
-from tests.cluster.upgrade_sites import MQTT_PORT, send, wait_for
+from tests.cluster.upgrade_sites import MQTT_PORT, Host, PairedSites, send, wait_for
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 PAUSE_S: Final = 0.25
@@ -31,7 +30,7 @@ _CHANNEL_CLOSE: Final = struct.pack(">HH", 20, 40)
 class StrictClient(RawClient):
     """A client of a machine's node that adds to ``errors`` what an application could not fix by reconnecting."""
 
-    def __init__(self, machine: Machine, errors: list[str]) -> None:
+    def __init__(self, machine: Host, errors: list[str]) -> None:
         self._errors = errors
         with machine.inside():
             super().__init__(DEFAULT_AMQP_PORT)
@@ -54,7 +53,7 @@ class Clients:
     their messages, so that the standby and the archive must have all of them.
     """
 
-    def __init__(self, machines: list[Machine]) -> None:
+    def __init__(self, machines: Sequence[Host]) -> None:
         self._machines = machines
         self._errors: list[str] = []
         self._orders, self._ledger, self._outgoing = self._traffic = [
@@ -145,7 +144,20 @@ class Clients:
             "the shovel has emptied its source",
         )
 
-    def check_site(self, machine: Machine, session: str) -> None:
+    def check_guarantees(self, sites: PairedSites[Any]) -> None:
+        """Stop the clients, and look for their confirmed messages on both sites and in the archive."""
+        self.wait_for_progress()
+        self.stop()
+        self.check_history()
+        self.wait_until_forwarded()
+        archived = sites.recover(sites.wait_until_archived())
+        for queue, confirmed in self.list_confirmed().items():
+            assert_received(confirmed, archived[queue], f"{queue} in the archive")
+        self.check_site(sites.first, "primary")
+        sites.switch_over()
+        self.check_site(sites.standby, "standby")
+
+    def check_site(self, machine: Host, session: str) -> None:
         """Check that a site has every confirmed message. This consumes only the MQTT ``session``."""
         for queue, confirmed in self.list_confirmed().items():
             client = StrictClient(machine, self._errors)

@@ -9,10 +9,10 @@ import signal
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import httpx
 
@@ -26,6 +26,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import ArchiveConfig
+from brokers.embedded.engine.control.client import client_tls, endpoints_of
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.child import PROJECT_ROOT
@@ -46,13 +47,30 @@ T = TypeVar("T")
 MQTT_PORT: Final = 1883
 HTTP_PORT: Final = 8000
 _PROMPT: Final = "stop mqconsole"
-_LOGGED_FAULT: Final = re.compile(r"^.*(?:\bERROR\b|\bCRITICAL\b|Traceback).*$", re.MULTILINE)
+LOGGED_FAULT: Final = re.compile(r"^.*(?:\bERROR\b|\bCRITICAL\b|Traceback).*$", re.MULTILINE)
 
 
-def send(machine: Machine, command: api.Command[api.Result], node: str | None = None) -> api.Result:
+class Host(Protocol):
+    """A machine or a container that runs one node, with its data in ``home``."""
+
+    address: str
+    home: Path
+
+    def inside(self) -> AbstractContextManager[None]:
+        """Enter the host's network namespace."""
+
+
+H = TypeVar("H", bound=Host)
+
+
+def send(machine: Host, command: api.Command[api.Result], node: str | None = None) -> api.Result:
     """Send ``command`` from ``machine`` to its cluster."""
     with machine.inside():
-        return Control.from_config(ClusterConfig.load(machine.home)).send(command, node=node)
+        config = ClusterConfig.load(machine.home)
+        # The local node comes first, because this process cannot resolve the names of other containers.
+        local_ids = {local.id for local in config.local_nodes}
+        endpoints = sorted(endpoints_of(config), key=lambda endpoint: endpoint.node_id not in local_ids)
+        return Control(endpoints, config.secret(), client_tls(config)).send(command, node=node)
 
 
 def wait_for(condition: Callable[[], T | None], description: str) -> T:
@@ -67,17 +85,89 @@ def wait_for(condition: Callable[[], T | None], description: str) -> T:
     return until(poll, description)
 
 
-class Sites:
+class PairedSites(Generic[H]):
+    """Observes a primary site, its standby, and the archive in the folder ``backups``."""
+
+    def __init__(self, primary: list[H], standby: list[H], backups: Path) -> None:
+        self.machines, self.primary = [*primary, *standby], primary
+        self.first, self.standby = primary[0], standby[0]
+        self._store = ArchiveStore(str(backups))
+
+    def wait_for_replicas(self) -> None:
+        """Wait until the primary site can lose any node. A drained node counts as running."""
+
+        def sees_all_replicas(machine: Host) -> bool:
+            (node,) = ClusterConfig.load(machine.home).local_nodes
+            snapshot = send(machine, api.GetSnapshot(), node.name)
+            return all(node["state"] in ("running", "draining") for node in snapshot["nodes"]) and all(
+                replica["role"] in ("leader", "follower")
+                for queue in snapshot["queues"]
+                for replica in queue["replicas"]
+            )
+
+        wait_for(lambda: all(map(sees_all_replicas, self.primary)), "all replicas are running")
+
+    def wait_until_complete(self) -> None:
+        def is_complete() -> bool:
+            snapshot = send(self.first, api.GetSnapshot())
+            return len(snapshot["nodes"]) == len(self.primary) and are_all_nodes_ready(snapshot)
+
+        wait_for(is_complete, "all nodes of the primary site are in service")
+
+    def read_versions(self) -> set[str]:
+        """Return the versions that the nodes of the primary site report."""
+        return {node["version"] for node in send(self.first, api.GetSnapshot())["nodes"]}
+
+    def read_formats(self) -> set[int]:
+        """Return the cluster formats that the machines of both sites have recorded."""
+        paths = (ClusterConfig.path(machine.home) for machine in self.machines)
+        return {json.loads(path.read_text())["format"] for path in paths}
+
+    # The standby and the archive
+
+    def wait_until_replicated(self) -> None:
+        """Wait until the standby has every message that was confirmed before this call."""
+        started_at = time.monotonic()
+
+        def is_current() -> bool:
+            elapsed_s = time.monotonic() - started_at  # Read first: a slow response must not count.
+            status = send(self.standby, api.StandbyStatus())
+            lag_s = status.full_recovery_point_s
+            return status.promotable and lag_s is not None and lag_s < elapsed_s
+
+        wait_for(is_current, "the standby has caught up")
+
+    def switch_over(self) -> None:
+        send(self.standby, api.StandbySwitchover(send(self.standby, api.StandbyStatus()).epoch))
+        wait_for(lambda: send(self.standby, api.StandbyStatus()).is_active, "the standby is the primary")
+
+    def wait_until_archived(self) -> float:
+        """Return a point in time after this call that the archive covers."""
+        now, name = time.time(), self._read_archive_name()
+
+        def find_covered_time() -> float | None:
+            head = verify_archive_identity(self._store, Keys.load(), name)
+            return head.complete if head is not None and (head.complete or 0.0) > now else None
+
+        return until(find_covered_time, "the archive has caught up")
+
+    def recover(self, timestamp: float) -> Contents:
+        """Return the contents of all queues at ``timestamp``, from the archive."""
+        return recover_contents(ArchiveReader(self._store, self._read_archive_name(), Keys.load()), timestamp)
+
+    def _read_archive_name(self) -> str:
+        config = wait_for(lambda: send(self.first, api.GetArchiveState()).config, "the archive is enabled")
+        return config.name
+
+
+class Sites(PairedSites[Machine]):
     """A primary site of three machines and a standby site of one, without a console."""
 
     management_port = 0
     """0 disables the management API, whose process would delay every start."""
 
     def __init__(self, machines: list[Machine], release: Path, backups: Path) -> None:
-        self.machines = machines
-        *self.primary, self.standby = machines
-        self.first = self.primary[0]
-        self._store = ArchiveStore(str(backups))
+        super().__init__(machines[:-1], machines[-1:], backups)
         for machine in machines:
             machine.settings = {
                 **ENVIRONMENT,
@@ -133,43 +223,13 @@ class Sites:
         until(lambda: running_nodes(machine.home).get(name, pid) != pid, f"{name} is restarted")
         self.wait_for_replicas()
 
-    def wait_for_replicas(self) -> None:
-        """Wait until the primary site can lose any node. A drained node counts as running."""
-
-        def sees_all_replicas(machine: Machine) -> bool:
-            (name,) = running_nodes(machine.home)
-            snapshot = send(machine, api.GetSnapshot(), name)
-            return all(node["state"] in ("running", "draining") for node in snapshot["nodes"]) and all(
-                replica["role"] in ("leader", "follower")
-                for queue in snapshot["queues"]
-                for replica in queue["replicas"]
-            )
-
-        wait_for(lambda: all(map(sees_all_replicas, self.primary)), "all replicas are running")
-
-    def wait_until_complete(self) -> None:
-        def is_complete() -> bool:
-            snapshot = send(self.first, api.GetSnapshot())
-            return len(snapshot["nodes"]) == len(self.primary) and are_all_nodes_ready(snapshot)
-
-        wait_for(is_complete, "all nodes of the primary site are in service")
-
-    def read_versions(self) -> set[str]:
-        """Return the versions that the nodes of the primary site report."""
-        return {node["version"] for node in send(self.first, api.GetSnapshot())["nodes"]}
-
-    def read_formats(self) -> set[int]:
-        """Return the cluster formats that the machines of both sites have recorded."""
-        paths = (ClusterConfig.path(machine.home) for machine in self.machines)
-        return {json.loads(path.read_text())["format"] for path in paths}
-
     def list_logged_faults(self) -> list[str]:
         """Return the errors and tracebacks in the logs of all processes."""
         return [
             f"{machine.address} {path.name}: {line}"
             for machine in self.machines
             for path in sorted(machine.home.glob("logs/*.log"))
-            for line in _LOGGED_FAULT.findall(path.read_text(errors="replace"))
+            for line in LOGGED_FAULT.findall(path.read_text(errors="replace"))
         ]
 
     # The upgrade operation
@@ -195,42 +255,6 @@ class Sites:
     def _find_machine(self, prompt: str) -> Machine:
         (machine,) = (machine for machine in self.primary if machine.address in prompt)
         return machine
-
-    # The standby and the archive
-
-    def wait_until_replicated(self) -> None:
-        """Wait until the standby has every message that was confirmed before this call."""
-        started_at = time.monotonic()
-
-        def is_current() -> bool:
-            elapsed_s = time.monotonic() - started_at  # Read first: a slow response must not count.
-            status = send(self.standby, api.StandbyStatus())
-            lag_s = status.full_recovery_point_s
-            return status.promotable and lag_s is not None and lag_s < elapsed_s
-
-        wait_for(is_current, "the standby has caught up")
-
-    def switch_over(self) -> None:
-        send(self.standby, api.StandbySwitchover(send(self.standby, api.StandbyStatus()).epoch))
-        wait_for(lambda: send(self.standby, api.StandbyStatus()).is_active, "the standby is the primary")
-
-    def wait_until_archived(self) -> float:
-        """Return a point in time after this call that the archive covers."""
-        now, name = time.time(), self._read_archive_name()
-
-        def find_covered_time() -> float | None:
-            head = verify_archive_identity(self._store, Keys.load(), name)
-            return head.complete if head is not None and (head.complete or 0.0) > now else None
-
-        return until(find_covered_time, "the archive has caught up")
-
-    def recover(self, timestamp: float) -> Contents:
-        """Return the contents of all queues at ``timestamp``, from the archive."""
-        return recover_contents(ArchiveReader(self._store, self._read_archive_name(), Keys.load()), timestamp)
-
-    def _read_archive_name(self) -> str:
-        config = wait_for(lambda: send(self.first, api.GetArchiveState()).config, "the archive is enabled")
-        return config.name
 
 
 class SitesWithConsole(Sites):

@@ -47,7 +47,7 @@ def product_image(get_compiled_tree: Callable[[], Path] | None = None) -> str:
     """
     base = stand_in("python")
     tag = _digest(base + __version__, [DOCKERFILE, *_context_files()])
-    options = [f"--ignorefile={IGNORE_FILE}", f"--build-arg=VERSION={__version__}", *ca_bundle_options()]
+    options = _product_options(SOURCE_ROOT, __version__)
     if get_compiled_tree is None or not _can_load_host_extensions():
         _build(name := f"localhost/mqconsole-build:{tag}", base, DOCKERFILE, SOURCE_ROOT, *options)
         return name
@@ -61,6 +61,20 @@ def product_image(get_compiled_tree: Callable[[], Path] | None = None) -> str:
             dockerfile.write_text(text)
             _build(name, base, dockerfile, SOURCE_ROOT, *options, f"--build-context=extensions={extensions}")
     return name
+
+
+def release_image(version: str, checkout: Path) -> str:
+    """Return the image of a release, which its own Dockerfile builds from the unchanged ``checkout``."""
+    base, commit = stand_in("python"), (checkout / ".git" / "HEAD").read_text()
+    name = f"localhost/mqconsole-release:{version}-{_digest(base + commit, [])}"
+    dockerfile = checkout / DOCKERFILE.relative_to(SOURCE_ROOT)
+    _build(name, base, dockerfile, checkout, *_product_options(checkout, version))
+    return name
+
+
+def _product_options(root: Path, version: str) -> list[str]:
+    ignore_file = root / IGNORE_FILE.relative_to(SOURCE_ROOT)
+    return [f"--ignorefile={ignore_file}", f"--build-arg=VERSION={version}", *ca_bundle_options()]
 
 
 def _can_load_host_extensions() -> bool:

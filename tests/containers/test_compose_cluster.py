@@ -79,10 +79,10 @@ class Deployment(Compose):
         return {json.loads(file.read_text())["cluster_id"] for file in files}
 
 
-def copy_files(copy: Path) -> Path:
-    """Copy the Compose files into the directory ``copy``, and create new secrets there."""
-    for name in ("compose.yaml", "compose.standby.yaml", "create-secrets.sh"):
-        shutil.copy(SOURCE_ROOT / "deploy" / name, copy)
+def copy_files(copy: Path, checkout: Path = SOURCE_ROOT) -> Path:
+    """Copy the Compose files of ``checkout`` into the directory ``copy``, and create the missing secrets there."""
+    for name in ("compose.yaml", "compose.protocols.yaml", "compose.standby.yaml", "create-secrets.sh"):
+        shutil.copy(checkout / "deploy" / name, copy)
     execute(["sh", copy / "create-secrets.sh"])
     return copy
 

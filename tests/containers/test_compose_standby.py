@@ -27,6 +27,19 @@ def read_command(name: str) -> list[str]:
     return ["exec", "-T", *shlex.split(arguments)]
 
 
+def add_address(podman: Podman, address: str) -> None:
+    execute([*podman.enter_namespace, "ip", "address", "replace", f"{address}/32", "dev", "lo"])
+
+
+def pair(primary: Deployment, standby: Deployment) -> None:
+    """Make the running project ``standby`` follow ``primary``."""
+    # Podman isolates the projects' networks. Two hosts would reach each other's published ports.
+    published = ["--match", "conntrack", "--ctstate", "DNAT", "--jump", "ACCEPT"]
+    execute([*primary.podman.enter_namespace, "iptables", "--insert", "FORWARD", *published])
+    invitation = primary.run(*read_command("invite")).stdout.strip()
+    standby.run(*(invitation if word == "INVITATION" else word for word in read_command("follow")))
+
+
 @pytest.fixture
 def sites(
     podman: Podman, docker_host: str, image: str, tmp_path_factory: pytest.TempPathFactory
@@ -34,13 +47,10 @@ def sites(
     """Two running projects with their own networks and secrets, and without consoles."""
     sites = []
     for name, address in ADDRESSES.items():
-        execute([*podman.enter_namespace, "ip", "address", "add", f"{address}/32", "dev", "lo"])
+        add_address(podman, address)
         directory = copy_files(tmp_path_factory.mktemp(name))
         sites.append(Deployment(podman, docker_host, name, directory, address, "compose.standby.yaml"))
         sites[-1].up(*NODES)
-    # Podman isolates the projects' networks. Two hosts would reach each other's published ports.
-    published = ["--match", "conntrack", "--ctstate", "DNAT", "--jump", "ACCEPT"]
-    execute([*podman.enter_namespace, "iptables", "--insert", "FORWARD", *published])
     yield sites
     for site in sites:
         print(site.run("logs", "--tail=60").stdout)
@@ -48,8 +58,7 @@ def sites(
 
 def test_paired_projects_switch_over_and_back(podman: Podman, image: str, sites: list[Deployment]) -> None:
     primary, standby = sites
-    invitation = primary.run(*read_command("invite")).stdout.strip()
-    standby.run(*(invitation if word == "INVITATION" else word for word in read_command("follow")))
+    pair(primary, standby)
     hosts = [f"{site.address}:{port}" for site in sites for port in (5672, 5673, 5674)]
     traffic = Traffic(podman, image, hosts, "app", primary.secret("broker-password"))
 

@@ -33,6 +33,7 @@ DESCRIPTIONS: Final = {
     "isolation": "A hostile client cannot stop the clients of another virtual host",
     "browser": "The console's pages in Chromium",
     "kubernetes": "The Helm chart on a Kubernetes cluster of one node",
+    "compose-upgrade": "The upgrade of two Compose sites from the previous release, with a crash and a rollback",
     "compose": "The Compose files, with real containers",
     "containers": "The image with RabbitMQ's settings and deployment files",
     "client-suites": "The test suites of client libraries, against this broker",

@@ -85,6 +85,13 @@ FOLDERS: Final = (
     Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*")),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
     Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
+    Folder(
+        "compose-upgrade",
+        ("containers/test_compose_upgrade.py",),
+        (*DEPLOYMENT, *DOCUMENTATION),
+        needs=IMAGE_PART,
+        runs_alone=True,
+    ),
     Folder("compose", ("containers/test_compose_*",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
     Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=4, needs=IMAGE_PART),
     Folder("client-suites", ("client_suites/*",), BROKER, shards=3),

@@ -122,6 +122,14 @@ def list_final_releases() -> list[Release]:
     return [release for release in list_releases() if not parse_version(release.version).is_prerelease]
 
 
+def find_last_release(cluster_format: int) -> Release:
+    """Return the newest stored release whose cluster format is ``cluster_format``."""
+    *_, release = (
+        item for item in list_releases() if item.read_manifest()["cluster_format"] == cluster_format
+    )
+    return release
+
+
 def describe_body(body: bytes) -> str:
     """Return a message body as a manifest lists it: short text as it is, anything else as a digest."""
     is_text = len(body) <= MAX_LITERAL_BYTES and body.isascii()
