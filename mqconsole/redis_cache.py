@@ -24,7 +24,7 @@ class SignedSerializer(RedisSerializer):
     """Appends an HMAC to each pickle. Integers are stored as plain digits, so that Redis can increment them."""
 
     def dumps(self, obj: Any) -> Any:
-        data = super().dumps(obj)
+        data: Any = super().dumps(obj)
         # Pickle ignores trailing bytes, so release 0.9.0 can read these values during an upgrade. Both releases can
         # therefore use the same keys, and share rate limits, locks and used one-time codes.
         return data if isinstance(data, int) else data + _sign(data)

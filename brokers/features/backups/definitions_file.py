@@ -66,7 +66,7 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
     manifest = Manifest(
         name=name,
         # A restore converts MQTT sessions unless the ID shows that the definitions are mqconsole's.
-        cluster_id=PRODUCT_NAME if is_own_export(document) else "",
+        cluster_id=PRODUCT_NAME if is_own_export(document or {}) else "",
         cluster_name=cluster.name,
         began=now.timestamp(),
         cut=now.timestamp(),

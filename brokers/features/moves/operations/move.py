@@ -515,7 +515,7 @@ def vhost_definitions(cluster: Cluster, vhost: str, target_cluster: Cluster, typ
     if type_ == "quorum":  # so that clients can keep declaring queues without a type
         row = {**row, "metadata": {**row.get("metadata", {}), "default_queue_type": type_}}
         row.pop("default_queue_type", None)  # This field would take precedence over the metadata.
-    selected = {
+    selected: Definitions = {
         **in_vhost,
         "vhosts": [row],
         "users": [row for row in definitions["users"] if row["name"] in users],
