@@ -14,16 +14,14 @@ from typing import Any, Final
 from django.core.management.base import BaseCommand, CommandError
 
 from brokers.adapters.errors import ClusterError
-from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
     Interrupted,
-    command_key,
     describe_controls,
-    find_interrupted,
     is_resumable,
     run_interruptibly,
 )
@@ -78,21 +76,6 @@ class ClusterCommand(BaseCommand):
         """Run the command. A ``ClusterError`` or ``ValueError`` is reported without a traceback."""
         raise NotImplementedError
 
-    def resume_interrupted(self, cluster: Cluster, options: Mapping[str, Any]) -> Operation | None:
-        """Return the operation that an earlier run of this command line has left unfinished, ready to run."""
-        key = command_key(self.__module__, options)
-        operation = None if options["dry_run"] else find_interrupted(cluster, key)
-        if operation is not None:
-            if (options.get("rate") or 0) > 0:
-                worker.set_rate(operation, options["rate"])
-            self.resume(operation)
-        return operation
-
-    def resume(self, operation: Operation) -> None:
-        """Prepare a paused operation to run in this process, whose environment can differ from a worker's."""
-        self.stderr.write(f"Resuming operation {operation.pk} ({operation.title}).", str)
-        worker.resume(operation, dispatch=False)
-
     def confirm_or_preview(
         self,
         kind: OperationType[P],
@@ -103,25 +86,19 @@ class ClusterCommand(BaseCommand):
     ) -> Operation | None:
         """Plan an operation and return it confirmed, or print the plan and return None for ``--dry-run``.
 
-        If the same command line was interrupted earlier, return its operation instead.
         ``json_keys`` are the resolved parameters (or ``lines`` and ``warnings``) that ``--dry-run --json`` prints.
         Raises ``CommandError`` if the plan is rejected.
         """
         rate = options.get("rate") or None
         if rate is not None and rate < 0:
             raise CommandError(f"--rate must not be negative, but is {rate}.")
-        if (operation := self.resume_interrupted(cluster, options)) is not None:
-            return operation
         plan = kind.plan(cluster, cluster.adapter(), params)
         if plan.refusal:
             if options["dry_run"] and plan.risks and not options["json"]:
                 self.stdout.write(format_plan(plan))
             raise CommandError(plan.refusal)
         if not options["dry_run"]:
-            key = command_key(self.__module__, options)
-            operation = runner.confirm(
-                kind, cluster, plan, reason=options.get("reason", ""), rate=rate, request=key
-            )
+            operation = runner.confirm(kind, cluster, plan, reason=options.get("reason", ""), rate=rate)
             print_notices(self, operation)
             return operation
         if options["json"] and json_keys:

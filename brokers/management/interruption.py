@@ -6,31 +6,22 @@ pauses or cancels its operation first. See docs/automation.md#interrupt-a-comman
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from django.core.management.base import CommandError
-from django.utils.crypto import salted_hmac
 
-from brokers.db import leases
 from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.framework.operations.base import BackgroundOperation
-from brokers.models import Cluster, Operation
+from brokers.models import Operation
 
 DEFAULT_CLUSTER: Final = "local"
 INTERRUPTED_EXIT_STATUS: Final = 128 + signal.SIGINT
 STDERR_DESCRIPTOR: Final = 2
-COMMAND_KEY_PREFIX: Final = "command-"
-NEUTRAL_OPTIONS: Final = frozenset(
-    {"dry_run", "json", "rate", "reason"}
-    | {"force_color", "no_color", "skip_checks", "stderr", "stdout", "traceback", "verbosity"}
-)
-"""Options that can differ between two runs of the same command."""
 
 
 class Interrupted(CommandError):
@@ -42,27 +33,6 @@ class Interrupted(CommandError):
 
 class _Paused(Exception):
     """Ends the wait for an operation that an interrupt has paused."""
-
-
-def command_key(name: str, options: Mapping[str, Any]) -> str:
-    """Return the idempotency key of a command line.
-
-    An operation's parameters cannot identify its command, because a plan resolves them differently each time.
-    """
-    text = json.dumps(
-        [name, sorted(item for item in options.items() if item[0] not in NEUTRAL_OPTIONS)], default=str
-    )
-    # The digest is keyed, because an option can contain a password.
-    return COMMAND_KEY_PREFIX + salted_hmac(__name__, text, algorithm="sha256").hexdigest()[:32]
-
-
-def find_interrupted(cluster: Cluster, key: str) -> Operation | None:
-    """Return the unfinished background operation of the command ``key``, unless a process is running it."""
-    operations = cluster.operations.filter(
-        request=key, created_by=None, state__in=Operation.OPEN_STATES
-    ).exclude(control_request=Operation.ControlRequest.CANCEL)
-    operation = leases.unleased(operations, worker.LEASE_DURATION).first()
-    return operation if operation is not None and is_resumable(operation) else None
 
 
 def is_resumable(operation: Operation) -> bool:
@@ -92,7 +62,8 @@ def run_interruptibly(
     is_interrupted = threading.Event()
 
     def check_interrupt(current: Operation) -> None:
-        on_step(current)
+        with suppress(BrokenPipeError):  # Ctrl-C also ends the reader of a pipe, such as tee.
+            on_step(current)
         if is_interrupted.is_set():
             if current.state == Operation.State.PAUSED and not kind.cancels_on_interrupt:
                 raise _Paused
@@ -124,8 +95,6 @@ def _describe_outcome(operation: Operation) -> str:
         lines[0] = (
             f"{subject} will be paused. Work that it has started on the cluster can continue until then."
         )
-    if operation.request.startswith(COMMAND_KEY_PREFIX):
-        lines.append("Repeating the original command also resumes it.")
     return "\n".join(lines)
 
 

@@ -85,8 +85,10 @@ def _runnable_operations() -> QuerySet[Operation]:
 
 
 def pause(operation: Operation) -> None:
-    """Pause an operation before its next step, until ``resume`` is called."""
-    queryset = Operation.objects.filter(pk=operation.pk)
+    """Pause an operation before its next step, until ``resume`` is called. A cancellation prevails."""
+    queryset = Operation.objects.filter(pk=operation.pk).exclude(
+        control_request=Operation.ControlRequest.CANCEL
+    )
     _request_action(queryset, Operation.ControlRequest.PAUSE)
     # No process would see the request for an unleased operation, so pause it directly.
     leases.unleased(queryset, LEASE_DURATION).filter(state=State.RUNNING, attempts=0).update(

@@ -35,10 +35,8 @@ class Command(QueueCommand):
             params = self.queue_parameters(kind, options, upload=upload.name)
             operation = self.confirm_or_preview(kind, cluster, params, options)
         finally:
-            if (
-                operation is None or operation.params["upload"] != upload.name
-            ):  # A resumed import has its own copy.
+            if operation is None:
                 uploads.delete_upload(upload.name)
         if operation is not None:
             run_and_report(self, operation, options["json"])
-            uploads.delete_upload(operation.params["upload"])
+            uploads.delete_upload(upload.name)

@@ -94,7 +94,9 @@ class Command(ClusterCommand):
                 f"Operation {pk} ({operation.state}) has ended or does not run in the background."
             )
         if not is_cancellation:
-            self.resume(operation)
+            # It runs in this process, whose environment can differ from a worker's.
+            self.stderr.write(f"Resuming operation {pk} ({operation.title}).", str)
+            worker.resume(operation, dispatch=False)
             run_and_report(self, operation, options["json"])
             return
         worker.cancel(operation)

@@ -65,10 +65,6 @@ class Command(ClusterCommand):
             raise CommandError("Specify either the name of a backup, or --archive and --at.")
         if options["archive"] is not None and options["at"] is None:
             raise CommandError("--archive requires --at, the point in time to restore.")
-        # Before the recovery, which would create another backup.
-        if (operation := self.resume_interrupted(cluster, options)) is not None:
-            run_and_report(self, operation, options["json"])
-            return
         queues = build_selection(options["queue"], options["delayed"])
         backup_name = options["name"]
         kind = Restore()

@@ -48,19 +48,16 @@ def run_interrupted(*arguments: str, match: str) -> Operation:
     return Operation.objects.latest("pk")
 
 
-@pytest.mark.parametrize("is_repeated", [True, False], ids=["same-command", "by-id"])
 def test_restore_is_paused_and_resumed(
-    backup: Backup, content: FakeContent, interrupt_after: InterruptAfter, is_repeated: bool
+    backup: Backup, content: FakeContent, interrupt_after: InterruptAfter
 ) -> None:
     interrupt_after(restore, "restore_messages")
     operation = run_interrupted("restore", backup.name, match="is paused at .*\n.*--resume .*--cancel")
     assert (operation.state, sum(content.written.values())) == (Operation.State.PAUSED, 10)
     assert not worker.unclaimed_operations()
     with pytest.raises(CommandError, match=f"already in progress.*\n.*--cancel {operation.pk}"):
-        call_command("restore", backup.name, "--prefix", "other.")
-    call_command(
-        *(("restore", backup.name, "--json") if is_repeated else ("operate", "--resume", operation.pk))
-    )
+        call_command("restore", backup.name)
+    call_command("operate", "--resume", operation.pk)
     assert Operation.objects.get(kind="restore").state == Operation.State.DONE
     assert list(content.written.values()) == [10, 10, 10]
 
@@ -85,6 +82,15 @@ def test_worker_does_not_continue_after_a_second_interrupt(
     worker.run_slice(operation.pk)
     assert Operation.objects.get(kind="restore").state == Operation.State.PAUSED
     assert not content.written
+
+
+def test_pause_does_not_replace_a_cancellation(backup: Backup, interrupt_after: InterruptAfter) -> None:
+    interrupt_after(restore, "restore_messages")
+    operation = run_interrupted("restore", backup.name, match="is paused")
+    Operation.objects.filter(pk=operation.pk).update(state=Operation.State.RUNNING, control_request="cancel")
+    worker.pause(operation)
+    worker.run_slice(operation.pk)
+    assert Operation.objects.get(kind="restore").state == Operation.State.CANCELLED
 
 
 def test_backup_is_canceled(row: Cluster, content: FakeContent, interrupt_after: InterruptAfter) -> None:
