@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
@@ -47,6 +48,7 @@ class EmbeddedContent(ControlCalls, Content):
 
     pauses_restored_links = True
     converts_mqtt_sessions = True
+    _checks_links = True
 
     def __init__(self, call: Call) -> None:
         super().__init__(call)
@@ -62,12 +64,20 @@ class EmbeddedContent(ControlCalls, Content):
             definitions, lambda: [*ordinary, *items_of(self._call(api.ListDefinitions(["queues"])))]
         )
 
+    def for_own_definitions(self) -> Content:
+        content = copy.copy(self)
+        content._checks_links = False
+        return content
+
+    def _check_link(self, item: Item) -> str:
+        return _describe_unchecked_access(item) if self._checks_links else ""
+
     def unsupported(self, items: Iterable[Item]) -> Iterator[Omission]:
         items = list(items)
         topic_exchanges = {item for item in items if item.section == "exchanges" and item["type"] == "topic"}
         for item in items:
             try:
-                reason = _rejection(item) or _describe_unchecked_access(item)
+                reason = _rejection(item) or self._check_link(item)
                 if item.ends and (item["source"] == "amq.topic" or item.ends[0] in topic_exchanges):
                     check_binding_key(item["routing_key"])
             except AmqpError as error:
@@ -89,7 +99,7 @@ class EmbeddedContent(ControlCalls, Content):
         rejected = []
         parameters = []
         for item in items_of(definitions, "parameters"):
-            if reason := _describe_unchecked_access(item):
+            if reason := self._check_link(item):
                 rejected.append(Omission(item, reason))
             else:
                 parameters.append(item.row)

@@ -97,6 +97,10 @@ class Content(ABC):
         """Convert another cluster's definitions to the form that this cluster stores."""
         return definitions
 
+    def for_own_definitions(self) -> Content:
+        """Return an adapter that skips the checks of RabbitMQ's links, for definitions that mqconsole exported."""
+        return self
+
     def convert_sessions(self, definitions: Definitions, ordinary: Iterable[Item] = ()) -> Definitions:
         """Convert the MQTT sessions in RabbitMQ's ``definitions`` to the form that this cluster stores.
 

@@ -11,7 +11,7 @@ from brokers.backup_storage.manifest import MANIFEST_FILE, MAX_MANIFEST_BYTES, r
 from brokers.backup_storage.parts import fetch_verified
 from brokers.backup_storage.signing import describe_key_mismatch
 from brokers.backup_storage.store import Store
-from brokers.models import Backup, Cluster
+from brokers.models import Backup, Cluster, latest_plausible_time
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ def key_change(store: Store, keys: Keys, *, is_unattended: bool) -> str:
 
     An unattended backup continues with a new key, but never stops encrypting on its own.
     """
-    completed = Backup.objects.filter(completed__isnull=False)
+    completed = Backup.objects.filter(completed__lte=latest_plausible_time())
     # Recoveries and imported definitions are written with any key, so they do not show which one is intended.
     latest = completed.filter(operation__kind="backup").first() or completed.filter(operation=None).first()
     if latest is None:
@@ -122,7 +122,9 @@ def verify_newest(cluster: Cluster) -> bool:
     if not check_backups(cluster):
         return False
     store = Store()
-    completed = cluster.backups.filter(completed__isnull=False, scheduled=True, problem="", damage="")
+    completed = cluster.backups.filter(
+        completed__lte=latest_plausible_time(), scheduled=True, problem="", damage=""
+    )
     # A backup with another key is not damaged: it is usable again with that key.
     for backup in completed.filter(key_id__in=("", current_key_id())).order_by("partial", "-created"):
         try:

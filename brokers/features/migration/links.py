@@ -181,7 +181,7 @@ class _LinkTransfer:
         # A paused link of the embedded cluster keeps its queue, which would grow without a limit.
         old.cluster.shovels().delete(key)
         yield from self._wait(lambda: "", IN_FLIGHT_PERIOD_S)
-        old.cluster.content().import_definitions({"parameters": [self._item.row]})
+        old.cluster.content().for_own_definitions().import_definitions({"parameters": [self._item.row]})
 
     def _copies_messages(self) -> bool:
         if isinstance(shovel := self._definition, ShovelDefinition):

@@ -639,6 +639,7 @@ def test_a_local_shovel_gains_no_virtual_host_by_an_import(end: str, uri: object
     omissions = content.import_definitions({"parameters": [row]})
     assert (bool(omissions), call.called) == (is_rejected, not is_rejected)
     assert list(content.unsupported([Item("parameters", row)])) == omissions
+    assert content.for_own_definitions().import_definitions({"parameters": [row]}) == []
 
 
 def test_access_that_was_revoked_on_rabbitmq_after_the_preparation_is_reported(

@@ -6,7 +6,13 @@ from brokers.management.commands.cluster import _format_status
 
 
 def test_status_shows_why_a_running_cluster_does_not_serve() -> None:
-    queue: dict[str, object] = {"vhost": "/", "name": "jobs", "leader": None, "replicas": [], "messages": None}
+    queue: dict[str, object] = {
+        "vhost": "/",
+        "name": "jobs",
+        "leader": None,
+        "replicas": [],
+        "messages": None,
+    }
     state = {"nodes": [], "queues": [queue], "alarms": {"node2": ["disk"]}, "site_role": "fenced"}
     queue_line, alarm_line, site_line = _format_status(state)
     assert "unknown number of messages" in queue_line

@@ -102,7 +102,7 @@ class DefinitionsToRestore:
         is_from_rabbitmq: bool = False,
     ) -> None:
         self._lists_others = lists_others
-        self._content = content
+        self._content = content if is_from_rabbitmq else content.for_own_definitions()
         self._is_requested = params.definitions
         self._is_whole = self._is_requested and (not is_selective or params.all_definitions)
         wanted, renamed = destinations(saved, queues, renaming), renaming.apply(saved)

@@ -208,7 +208,8 @@ def _verify_backup(name: str, *, with_definitions: bool) -> Generator[Step, None
 
 
 def _verify_definitions(content: Content, definitions: Definitions, name: str) -> None:
-    if rejected := content.import_definitions(definitions):
+    # No link runs in a verification, so its access does not matter.
+    if rejected := content.for_own_definitions().import_definitions(definitions):
         raise BackupError(
             gettext("not all definitions of backup %(name)s could be created: %(errors)s")
             % {"name": name, "errors": "; ".join(map(str, rejected))}
