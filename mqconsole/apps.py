@@ -5,6 +5,7 @@ from importlib import import_module
 from django.apps import AppConfig
 from django.core import checks
 
+from brokers.allocator import limit_retained_memory
 from mqconsole.redis_cache import check_redis_authentication
 
 
@@ -14,6 +15,7 @@ class ProjectConfig(AppConfig):
     name = "mqconsole"
 
     def ready(self) -> None:
+        limit_retained_memory()
         # Not in __init__.py, as Celery suggests: "mqconsole --help" and the package build must not import Celery.
         import_module("mqconsole.celery")
         checks.register(check_redis_authentication, checks.Tags.security, deploy=True)

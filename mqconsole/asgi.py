@@ -18,7 +18,6 @@ from django.http.response import HttpResponseBase
 from django.urls import path, re_path
 
 from brokers.network.fair_budget import BudgetExceeded
-from mqconsole.allocator import limit_retained_memory
 from mqconsole.proxied_requests import allow_underscores_in_host_names
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
@@ -35,7 +34,6 @@ DOWNLOAD_COST_BYTES: Final = 8 << 20
 _owner: Final[ContextVar[web_budgets.Owner]] = ContextVar("owner", default="")
 
 allow_underscores_in_host_names()
-limit_retained_memory()
 
 # The event loop releases the GIL on each socket write, and gets it back from a rendering thread only after
 # the switch interval. With the default of 5 ms, updating 200 browsers takes a second.

@@ -1,39 +1,42 @@
-"""The web process does not retain the memory of password checks."""
+"""The memory that a process retains after its threads have freed it."""
 
 from __future__ import annotations
 
-import os
+import platform
 import subprocess
 import sys
-from pathlib import Path
+from typing import Final
 
 import pytest
 
-pytestmark = pytest.mark.integration
+from mqconsole.paths import SOURCE_ROOT
 
-HASH_IN_FOUR_THREADS = """
-import hashlib, os, threading
-import mqconsole.asgi
-from tests.bench.processes import resident_mb
+THREAD_COUNT: Final = 6
+BUFFER_BYTES: Final = 3 << 20
+PROGRAM: Final = f"""
+import re, threading
+from brokers.allocator import limit_retained_memory
 
-def check_password():
-    hashlib.scrypt(b"password", salt=b"salt", n=1 << 14, r=8, p=1)
+def read_resident_bytes():
+    return int(re.search(r"RssAnon:\\s+(\\d+)", open("/proc/self/status").read())[1]) << 10
 
-def serve():
-    check_password()
-    barrier.wait()  # Threads that are alive together have different arenas.
+def allocate():
+    for _ in range(3):
+        with lock:
+            b"x" * size
+    barrier.wait()
 
-check_password()
-before_mb, barrier = resident_mb(os.getpid()), threading.Barrier(4)
-threads = [threading.Thread(target=serve) for _ in range(4)]
-for thread in threads:
-    thread.start()
-for thread in threads:
-    thread.join()
-print(resident_mb(os.getpid()) - before_mb)
+limit_retained_memory()
+size, lock, barrier = {BUFFER_BYTES}, threading.Lock(), threading.Barrier({THREAD_COUNT})
+before = read_resident_bytes()
+threads = [threading.Thread(target=allocate) for _ in range({THREAD_COUNT})]
+for method in (threading.Thread.start, threading.Thread.join):
+    list(map(method, threads))
+print(read_resident_bytes() - before)
 """
 
 
-def test_password_checks_in_several_threads_retain_no_memory(tmp_path: Path) -> None:
-    env = {**os.environ, "MQ_HOME": str(tmp_path)}
-    assert int(subprocess.check_output([sys.executable, "-c", HASH_IN_FOUR_THREADS], env=env)) < 16
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has arenas")
+def test_threads_reuse_freed_memory() -> None:
+    retained_bytes = int(subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=SOURCE_ROOT))
+    assert retained_bytes < THREAD_COUNT * BUFFER_BYTES / 2

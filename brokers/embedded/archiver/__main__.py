@@ -9,12 +9,14 @@ import threading
 from pathlib import Path
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.allocator import limit_retained_memory
 from brokers.embedded.archiver.service import ArchiverService
 from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.safe_log import RateLimit
 
 
 def main() -> int:
+    limit_retained_memory()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(create_formatter("archiver"))
     handler.addFilter(RateLimit())
