@@ -121,7 +121,7 @@ class Archiver:
         self._declared_by: tuple[str, str] | None = None
         """The metadata leader that returned ``_declared``, and its boot ID."""
         self._written: TopologySnapshot | None = None
-        """The last archived definitions."""
+        """The topology of the last round, whose definitions are archived."""
         self._restarts: dict[int, Reason] = {}
         """Groups whose archived log cannot be continued. The next round starts them again."""
         self._unreadable_since: dict[int, float] = {}
@@ -456,7 +456,13 @@ class Archiver:
     def _store_definitions(
         self, manifest: ManifestWriter, declared: TopologySnapshot, number: int
     ) -> File | None:
-        if self._written is declared and manifest.archived_logs.definitions is not None:
+        # Many metadata entries, such as a standby's progress, do not change the definitions.
+        is_unchanged = self._written is declared or (
+            # Unlike the encoded form, Python's equality does not distinguish 1 from true.
+            self._written is not None
+            and json.dumps(self._written.definitions) == json.dumps(declared.definitions)
+        )
+        if is_unchanged and manifest.archived_logs.definitions is not None:
             return None
         definitions = (
             declared.definitions if self._keys.encrypting else mask_definitions(declared.definitions)

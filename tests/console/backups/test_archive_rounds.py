@@ -738,3 +738,14 @@ def test_the_archiver_forgets_the_failures_of_deleted_queues(harness: ArchiverHa
     logs.delete("damaged")
     harness.round()
     assert (archiver._needs_snapshot, archiver._unreadable_since, archiver._retry_at) == (set(), {}, {})
+
+
+def test_unchanged_definitions_are_stored_once(harness: ArchiverHarness) -> None:
+    for _ in range(3):
+        harness.logs.topology += 1
+        harness.round()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "definitions")) == 1
+    harness.logs.declare("orders")
+    harness.round()
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert reader.definitions(reader.point_at(harness.clock.now))["queues"] == [{"name": "orders"}]

@@ -1,7 +1,7 @@
 """Stores the archive's settings, and lets one of the machines' archivers write it (decision 0122).
 
 Only a change of the writer is committed. Heartbeats stay in the memory of the metadata leader, because each
-metadata entry makes the archiver store the definitions again.
+metadata entry makes the archiver read the definitions again.
 """
 
 from __future__ import annotations
