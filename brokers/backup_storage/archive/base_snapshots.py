@@ -32,13 +32,14 @@ from brokers.backup_storage.parts import decode_blocks, get_file, put_blocks, pu
 class BaseSnapshotJob:
     """A base snapshot in progress. ``index`` and ``checksum`` are set once it starts, ``base`` once it completes.
 
-    ``boots`` has the boot IDs of the nodes when it was scheduled.
+    ``boots`` has the boot IDs of the nodes when it was scheduled, and ``moment`` is the archive's time then.
     """
 
     queue: LoggedQueue
     segment: int
     archived_index: int
     boots: Mapping[str, str]
+    moment: float
     archived_checksums: array[int] = field(default_factory=lambda: array("I"), repr=False)
     """The checksums of the archived log from ``archived_index`` on. Empty if the snapshot starts that log."""
     checksum: int = 0
@@ -86,14 +87,14 @@ class BaseSnapshotWriter:
         self._pool = ThreadPoolExecutor(1, "bases")
 
     def start(
-        self, queue: LoggedQueue, segment: int, archived_index: int, boots: Mapping[str, str]
+        self, queue: LoggedQueue, segment: int, archived_index: int, boots: Mapping[str, str], moment: float
     ) -> BaseSnapshotJob:
         """Schedule a base snapshot of ``queue``. ``segment`` is the number of the current manifest file.
 
         The queue's log is archived up to ``archived_index``; later entries are in this segment or a later
         one.
         """
-        job = BaseSnapshotJob(queue, segment, archived_index, boots)
+        job = BaseSnapshotJob(queue, segment, archived_index, boots, moment)
         job.task = self._pool.submit(self._run, job)
         return job
 
@@ -116,7 +117,8 @@ class BaseSnapshotWriter:
 
     def _write_snapshot(self, job: BaseSnapshotJob, node: str) -> None:
         queue = job.queue
-        started_at = time.time()
+        # A snapshot's age is measured in the times of rounds, which do not follow a clock that is set back.
+        started_at = max(time.time(), job.moment)
         identity, dump = self._logs.open_snapshot(node, queue.group, job.archived_index)
         state = QueueState.load(dump)
         job.error = None

@@ -436,7 +436,9 @@ class Archiver:
         if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
         segment, boots = manifest.segment.number, self._boots
-        job = self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        job = self._jobs[queue.group] = self._snapshot_writer.start(
+            queue, segment, min_index, boots, manifest.head.moment
+        )
         if checksum is not None:
             job.record_checksum(min_index, checksum)
 

@@ -749,3 +749,15 @@ def test_unchanged_definitions_are_stored_once(harness: ArchiverHarness) -> None
     harness.round()
     reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
     assert reader.definitions(reader.point_at(harness.clock.now))["queues"] == [{"name": "orders"}]
+
+
+def test_a_clock_that_is_set_back_does_not_repeat_base_snapshots(harness: ArchiverHarness) -> None:
+    queue = harness.logs.declare("orders")
+    harness.round()
+    harness.clock.now += 8 * HOUR_S
+    harness.round()
+    harness.clock.now -= 8 * HOUR_S
+    for _ in range(10):
+        queue.publish(b"a")
+        harness.round()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) == 1
