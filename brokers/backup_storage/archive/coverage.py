@@ -16,6 +16,8 @@ MAX_STALENESS_S: Final = 10.0
 MAX_OPEN_GAPS: Final = 50
 """If more queues than this lag at once, their gaps are replaced by one gap for all queues."""
 MAX_CLOSED_GAPS: Final = 200
+MAX_EXCLUDED_OUTAGES: Final = 10
+"""Once gaps are merged, only this many of the longest outages extend the retention period."""
 
 Key = tuple[str, ...]
 """The ``SourceKey`` of a queue."""
@@ -73,11 +75,13 @@ def retention_start(gaps: Sequence[Gap], moment: float, retention_s: float) -> f
     cause data to be deleted.
     """
     start = moment - retention_s
+    outages = [(gap.start, gap.end) for gap in gaps if gap.reason == "outage" and gap.end is not None]
     # Merged gaps also include archived time. Without a limit, they could prevent all pruning.
-    if len(gaps) < MAX_CLOSED_GAPS:
-        for gap in sorted(gaps, key=lambda gap: gap.start, reverse=True):
-            if gap.reason == "outage" and gap.end is not None and gap.end > start:
-                start -= gap.end - gap.start
+    if len(gaps) >= MAX_CLOSED_GAPS:
+        outages = sorted(outages, key=lambda outage: outage[1] - outage[0])[-MAX_EXCLUDED_OUTAGES:]
+    for outage_start, outage_end in sorted(outages, reverse=True):
+        if outage_end > start:
+            start -= outage_end - outage_start
     return start
 
 
@@ -118,11 +122,19 @@ def _most_severe(reasons: Iterable[Reason]) -> Reason:
 
 
 def _merge_excess_gaps(closed: list[Gap]) -> list[Gap]:
-    """Merge the closest gaps until their number is within the limit. Merging only makes gaps larger."""
+    """Merge the closest gaps until their number is within the limit. Merging only makes gaps larger.
+
+    Only the shorter half of the pairs are candidates. ``retention_start`` depends on that: a long outage keeps
+    its reason, and no gap grows until it includes most of the archived time.
+    """
     closed.sort(key=lambda gap: gap.start)
     while len(closed) > MAX_CLOSED_GAPS:
         distances = [second.start - (first.end or 0.0) for first, second in pairwise(closed)]
-        at = distances.index(min(distances))
+        lengths = [
+            max(first.end or 0.0, second.end or 0.0) - first.start for first, second in pairwise(closed)
+        ]
+        shorter_half = sorted(range(len(lengths)), key=lengths.__getitem__)[: max(1, len(lengths) // 2)]
+        at = min(shorter_half, key=distances.__getitem__)
         first, second = closed[at : at + 2]
         end = max(first.end or 0.0, second.end or 0.0)
         queue = first.queue if first.queue == second.queue else ALL_QUEUES
