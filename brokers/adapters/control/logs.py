@@ -26,11 +26,13 @@ from brokers.embedded.engine.core.raft.records import METADATA_GROUP as METADATA
 class LogPoll:
     """The end and the new entries of each log that a node leads, by Raft group.
 
-    ``boot`` changes when the node restarts. ``metadata_index`` is 0 unless the node leads the metadata.
+    ``boot`` changes when the node restarts. ``metadata_index`` and ``next_group``, the Raft group of the next
+    queue to be declared, are 0 unless the node leads the metadata.
     """
 
     boot: str
     metadata_index: int
+    next_group: int
     logs: Mapping[int, tuple[LogHead, bytes]]
 
 
@@ -45,7 +47,7 @@ class Logs(ControlCalls):
         response = self._call(api.PollLogs(positions, max_bytes), node)
         poll = response["poll"]
         logs = {head.group: (head, data) for head, data in split_entries(poll["heads"], response["data"])}
-        return LogPoll(poll["boot"], poll["metadata_index"], logs)
+        return LogPoll(poll["boot"], poll["metadata_index"], poll["next_group"], logs)
 
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         """Return the definitions and the queues that have a Raft log, as ``node`` or any node knows them."""

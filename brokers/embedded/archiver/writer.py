@@ -3,7 +3,8 @@
 Like a backup (``brokers.features.backups.consistent_cut``), a round asks the leaders for their log positions twice:
 settlements apply up to the first position and publishes up to the second. Every message confirmed before the
 round started is therefore included unless it was already settled, and a message that a consumer moved between
-queues is never missing from both.
+queues is never missing from both. The topology is checked after the first positions, so it has every queue to which
+such a message can have moved.
 
 A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
 another history than the archive, for example after a rollback of its data, and a new timeline starts. So does
@@ -174,7 +175,9 @@ class Archiver:
 
     def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
         moment = _next_round_time(manifest)
-        declared, first_polls, has_definitions = self._poll_topology(manifest)
+        nodes = (self._declared or self._logs.topology_snapshot()).nodes
+        first_polls = self._poll(nodes, manifest.archived_logs.queues, 0)
+        declared, head_polls, has_definitions = self._poll_topology(manifest, first_polls)
         if not declared.is_writable or declared.epoch != self._fence.epoch:
             raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
         # The step from epoch 0 to 1 only adds a standby. Every other step is a promotion.
@@ -182,10 +185,12 @@ class Archiver:
         manifest.head = replace(manifest.head, epoch=declared.epoch)
         if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
-        self._boots = {node: poll.boot for node, poll in first_polls.items()}
+        self._boots = {node: poll.boot for node, poll in head_polls.items()}
         self._forget_deleted_queues(declared)
         restarts = self._find_restarts(manifest, declared)
-        round_, self.has_more = self._build_round(manifest, declared, moment, first_polls, restarts, settings)
+        round_, self.has_more = self._build_round(
+            manifest, declared, moment, first_polls, head_polls, restarts, settings
+        )
         if not has_definitions:
             round_ = replace(round_, behind=(METADATA_GROUP, *round_.behind))
         deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
@@ -223,27 +228,28 @@ class Archiver:
                 logger.debug("cannot poll the logs of %s: %s", node, error)
         return polls
 
-    def _poll_topology(self, manifest: ManifestWriter) -> tuple[TopologySnapshot, _Polls, bool]:
-        """Return the cluster's definitions, the ends of the logs, and whether the definitions are current."""
-        declared = self._declared or self._logs.topology_snapshot()
-        polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
-        index, node = max(((poll.metadata_index, node) for node, poll in polls.items()), default=(0, ""))
+    def _poll_topology(
+        self, manifest: ManifestWriter, polls: _Polls
+    ) -> tuple[TopologySnapshot, _Polls, bool]:
+        """Return the topology after ``polls``, the ends of its logs, and whether the topology is current."""
+        archived_logs = manifest.archived_logs.queues
+        # The index in ``polls`` is too old: a queue may have been declared before the last log was polled.
+        leaders = self._poll([node for node, poll in polls.items() if poll.metadata_index], archived_logs, 0)
+        index, node = max(((poll.metadata_index, node) for node, poll in leaders.items()), default=(0, ""))
+        declared = self._declared
         if not index:
             nodes = self._logs.topology_snapshot().nodes
-            if self._declared is not None and nodes != declared.nodes:
+            if declared is not None and nodes != declared.nodes:
                 self._declared = replace(declared, nodes=nodes)
-            if self._declared is None or not polls:
+            if declared is None or not polls:
                 raise ClusterUnavailable(
                     "the cluster's metadata has no leader; start a majority of the nodes"
                 )
         # A rollback restarts the nodes, and can lead to the same index with other definitions.
-        elif self._declared is None or (index, (node, polls[node].boot)) != (
-            declared.index,
-            self._declared_by,
-        ):
+        elif declared is None or (index, (node, leaders[node].boot)) != (declared.index, self._declared_by):
             declared = self._declared = self._logs.topology_snapshot(node)
-            self._declared_by = node, polls[node].boot
-            polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
+            self._declared_by = node, leaders[node].boot
+            polls = self._poll(declared.nodes, archived_logs, 0)
         return declared, polls, bool(index)
 
     def _change_cluster(self, manifest: ManifestWriter, cluster_id: str) -> None:
@@ -290,10 +296,14 @@ class Archiver:
         declared: TopologySnapshot,
         moment: float,
         first_polls: _Polls,
+        head_polls: _Polls,
         restarts: Collection[int],
         settings: ArchiveSettings,
     ) -> tuple[Round, bool]:
-        """Store the new log entries. Return their manifest record and whether more work is waiting."""
+        """Store the new log entries. Return their manifest record and whether more work is waiting.
+
+        ``first_polls`` precede ``declared`` and limit the settlements. ``head_polls`` also have its new queues.
+        """
         number = manifest.head.round + 1
         queues = {q.group: q for q in declared.queues}
         gone = [group for group in manifest.archived_logs.queues if group not in queues or group in restarts]
@@ -303,22 +313,28 @@ class Archiver:
             if group not in gone
         }
         started = self._start_archiving_logs(
-            [q for group, q in queues.items() if group not in existing], first_polls, manifest
+            [q for group, q in queues.items() if group not in existing], head_polls, manifest
         )
         archived_logs = existing | {item.group: ArchivedLog.from_start(item, number) for item in started}
         self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
-        polls = self._poll(first_polls, archived_logs, MAX_POLL_BYTES)
+        polls = self._poll(head_polls, archived_logs, MAX_POLL_BYTES)
         # A node that has restarted between the polls may have had another history in the first one.
-        first_logs = _merge_logs(first_polls[node] for node in polls if polls[node].boot == self._boots[node])
+        valid_polls = [
+            poll for node, poll in first_polls.items() if node in polls and polls[node].boot == poll.boot
+        ]
+        first_ends = {group: head.index for group, (head, _data) in _merge_logs(valid_polls).items()}
+        # The log of a queue that was declared after the first poll was empty then.
+        if next_group := max((poll.next_group for poll in valid_polls), default=0):
+            first_ends = {group: 0 for group in queues if group >= next_group} | first_ends
         logs = _merge_logs(polls.values())
         is_truncated = sum(len(data) for _head, data in logs.values()) >= MAX_POLL_BYTES
         chunk = RoundFile.empty(self._name, self._keys)
         # The groups that this round archives completely, and the index up to which their settlements apply.
         cuts: dict[int, int] = {}
-        for group in sorted(archived_logs.keys() & first_logs.keys() & logs.keys()):
+        for group in sorted(archived_logs.keys() & first_ends.keys() & logs.keys()):
             archived_log, (head, data) = archived_logs[group], logs[group]
             if self._copy_log(chunk, archived_log, head, data, is_truncated=is_truncated):
-                cuts[group] = max(archived_log.cut, min(first_logs[group][0].index, head.index))
+                cuts[group] = max(archived_log.cut, min(first_ends[group], head.index))
         bases = [
             BaseSnapshot(item.group, 0, moment, manifest.segment.number) for item in started if item.end == 0
         ]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -761,3 +763,49 @@ def test_a_clock_that_is_set_back_does_not_repeat_base_snapshots(harness: Archiv
         queue.publish(b"a")
         harness.round()
     assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) == 1
+
+
+@pytest.mark.parametrize("has_changed_before", [False, True])
+@pytest.mark.parametrize("step", range(8))
+def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, step: int, has_changed_before: bool
+) -> None:
+    """The queue is declared before the poll with the number ``step``. Nodes answer one after another."""
+    logs, steps = harness.logs, itertools.count()
+    source, poll = logs.declare("source"), logs.poll
+    source.publish(b"moves")
+    harness.round()
+    logs.topology += has_changed_before
+
+    def move_and_poll(*arguments: Any) -> Any:
+        if next(steps) == step:
+            logs.declare("target").publish(b"moves")
+            source.settle(0)
+        return poll(*arguments)
+
+    monkeypatch.setattr(writer, "ThreadPoolExecutor", lambda _workers: ThreadPoolExecutor(1))
+    monkeypatch.setattr(logs, "poll", move_and_poll)
+    assert harness.round().complete == harness.clock.now
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert [b"moves"] in recover_contents(reader, harness.clock.now).values()
+
+
+def test_constant_declarations_do_not_hold_back_the_recovery_point(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs, poll = harness.logs, harness.logs.poll
+    queue = logs.declare("orders")
+
+    def poll_and_declare(*arguments: Any) -> Any:
+        result = poll(*arguments)
+        logs.declare(f"q{logs.topology}")
+        return result
+
+    monkeypatch.setattr(writer, "ThreadPoolExecutor", lambda _workers: ThreadPoolExecutor(1))
+    monkeypatch.setattr(logs, "poll", poll_and_declare)
+    for position in range(3):
+        queue.publish(b"settled")
+        queue.settle(position)
+        assert harness.round().complete == harness.clock.now
+        reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+        assert recover_contents(reader, harness.clock.now)["orders"] == []

@@ -141,7 +141,8 @@ class FakeLogs(Logs):
                 LogHead(queue.group, len(queue.entries), queue.state.checksum, can_continue),
                 data,
             )
-        return LogPoll(self.boot, self.topology if node == NODES[0] else 0, logs)
+        index, next_group = (self.topology, self.topology + 1) if node == NODES[0] else (0, 0)
+        return LogPoll(self.boot, index, next_group, logs)
 
     def topology_snapshot(self, node: str | None = None) -> TopologySnapshot:
         queues = [LoggedQueue(q.group, q.uid, "/", q.name, {}, NODES) for q in self.queues.values()]
