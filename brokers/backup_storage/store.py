@@ -24,6 +24,8 @@ FILE_PATTERN: Final = re.compile(
     r"manifest\.json|definitions\.json\.zst|queues/[0-9]{6}/[0-9]{6}\.mqb\.zst"
     r"|console/([0-9]{6}\.sqlite3|secret-key)\.zst"
 )
+PARTIAL_SUFFIX: Final = ".part"
+"""Marks a local file that is not completely written."""
 
 
 class Store:
@@ -63,7 +65,7 @@ class Store:
                 return
             target = Path(path)
             self._create_folders(name, file)
-            partial = target.with_name(target.name + ".part")
+            partial = target.with_name(target.name + PARTIAL_SUFFIX)
             with open(partial, "wb", opener=_open_private) as stream:
                 stream.write(data)
                 stream.flush()

@@ -11,6 +11,7 @@ import pytest
 from django.utils import timezone
 
 from brokers.backup_storage import remote
+from brokers.backup_storage.archive import store as archive_store
 from brokers.backup_storage.errors import BackupError, StoreUnavailable
 from brokers.backup_storage.store import Store
 from brokers.features.backups import schedule
@@ -140,3 +141,18 @@ def test_backup_lifecycle_from_creation_to_pruning(
     assert not Backup.objects.filter(operation=newer).exists()
     back_up(row)
     assert len(Store().names()) == 3
+
+
+def test_an_archive_is_listed_in_pages(proxy: FlakyProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive_store, "MAX_LISTED_KEYS", 2)
+    store = archive_store.ArchiveStore()
+    sizes = {"identity": 1, "bases/1-2-00000000/state.zst": 2} | {f"chunks/{n:010}.mqa": n for n in (1, 2, 3)}
+    for path, size in sizes.items():
+        store.write("archive", path, bytes(size))
+    store.write("archive-2", "identity", b"other")
+    assert dict(store.walk("archive")) == sizes
+    assert not list(store.walk("archive", "carry"))
+    for path, _size in store.walk("archive", "chunks"):
+        store.remove("archive", [path])
+    store.remove_base_snapshot("archive", "bases/1-2-00000000")
+    assert dict(store.walk("archive")) == {"identity": 1}

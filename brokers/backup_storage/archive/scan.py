@@ -123,25 +123,31 @@ class IntegrityScan:
 
     def _compare_sizes(self) -> Iterator[None]:
         while True:
-            listed, head = self._store.sizes(self._name), self._manifest.head
+            head, listed = self._manifest.head, {}
+            for path, size in self._store.walk(self._name):
+                listed[path] = size
+                yield
             # The files of the other segments change with every round, or with retention.
             self._sizes = {number: sizes for number, sizes in self._sizes.items() if number > head.pivot}
             self._base_files = {
                 file: parts for file, parts in self._base_files.items() if file.path in listed
             }
             for number in self._segments():
+                yield
+                # The rounds that were written during the listing, or merged since, are left to the next one.
+                if number >= head.segment and head.segment != self._manifest.head.segment:
+                    continue
                 sizes = self._sizes.get(number)
                 if sizes is not None and all(listed.get(path) == size for path, size in sizes.items()):
                     continue
                 extents = self._extents(number)
                 sizes = {extent.path: extent.offset + extent.size for extent in extents}
                 for extent in extents:
-                    if listed.get(extent.path) != sizes[extent.path]:
+                    if extent.moment <= head.moment and listed.get(extent.path) != sizes[extent.path]:
                         self._verify(number, extent)  # the listing may be older than the file
                 if number < head.segment:
                     paths = (segment_path(number), *sizes)
                     self._sizes[number] = {path: listed[path] for path in paths if path in listed}
-                yield
             interval_s = max(MIN_LISTING_INTERVAL_S, len(listed) / LISTED_FILES_PER_S)
             self._next_listing_at = time.monotonic() + interval_s
             yield

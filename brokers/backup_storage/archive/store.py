@@ -5,20 +5,23 @@ File names are generated here and never taken from an archive, so no path can es
 
 from __future__ import annotations
 
+import os
 import re
+import stat
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import ClassVar, Final, NamedTuple
 
 from brokers.backup_storage.errors import BackupError, StoreFailed
-from brokers.backup_storage.store import Store, storage_error
+from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error
 from brokers.text.translatable import gettext as _
 
 HEAD_FILE: Final = "head.json"
 IDENTITY_FILE: Final = "identity"
 FENCE_FILE: Final = "fence"
 MAX_FENCE_BYTES: Final = 200
+MAX_LISTED_KEYS: Final = 1_000
 TAKEOVER_DELAY_S: Final = 1.0
 """A new writer waits this long for a write that its predecessor started before the fence changed."""
 FILE_PATTERN: Final = re.compile(
@@ -131,12 +134,40 @@ class ArchiveStore(Store):
             name for name in names if FILE_PATTERN.fullmatch(name) or FOLDER_PATTERN.fullmatch(name)
         )
 
+    def walk(self, name: str, folder: str = "") -> Iterator[tuple[str, int]]:
+        """Yield the path within the archive and the size in bytes of everything below ``folder``.
+
+        The store is listed on demand, so files that are created or deleted meanwhile may or may not appear.
+        """
+        root, prefix = f"{self._folder(name)}/", f"{folder}/" if folder else ""
+        try:
+            if self._is_local:
+                yield from _walk_local(root, prefix)
+            elif self._is_s3:
+                yield from self._walk_s3(root, prefix)
+            else:
+                yield from (item for item in self.sizes(name).items() if item[0].startswith(prefix))
+        except OSError as error:
+            raise self._listing_error(error) from error
+
+    def _walk_s3(self, root: str, prefix: str) -> Iterator[tuple[str, int]]:
+        bucket, _slash, key = root.partition("/")
+        request = {"Bucket": bucket, "Prefix": key + prefix, "MaxKeys": MAX_LISTED_KEYS}
+        while True:
+            page = self._files.call_s3("list_objects_v2", **request)
+            for item in page.get("Contents", ()):
+                yield item["Key"].removeprefix(key), item["Size"]
+            if not page.get("IsTruncated"):
+                return
+            request["ContinuationToken"] = page["NextContinuationToken"]
+
     def remove(self, name: str, files: Iterable[str]) -> None:
-        """Delete files from an archive, ignoring missing ones."""
+        """Delete files, or their temporary versions, from an archive. Missing ones are ignored."""
         for file in files:
             self._check_fence(name)
+            suffix = PARTIAL_SUFFIX if file.endswith(PARTIAL_SUFFIX) else ""
             try:
-                self._files.rm_file(self._path(name, file))
+                self._files.rm_file(self._path(name, file.removesuffix(suffix)) + suffix)
             except FileNotFoundError:
                 continue
             except OSError as error:
@@ -153,3 +184,20 @@ class ArchiveStore(Store):
             return
         except OSError as error:
             raise storage_error(f"cannot delete {folder} of archive {name}", error) from error
+
+
+def _walk_local(root: str, prefix: str) -> Iterator[tuple[str, int]]:
+    try:
+        names = sorted(
+            os.listdir(root + prefix)
+        )  # An open iterator would keep the volume from being unmounted.
+    except FileNotFoundError:
+        return
+    for name in names:
+        try:
+            status = os.stat(root + prefix + name)
+        except FileNotFoundError:
+            continue
+        yield prefix + name, status.st_size
+        if stat.S_ISDIR(status.st_mode) and FOLDER_PATTERN.fullmatch(prefix + name):
+            yield from _walk_local(root, f"{prefix}{name}/")

@@ -43,7 +43,6 @@ from brokers.backup_storage.archive.coverage import (
     Gap,
     Key,
     Reason,
-    retention_start,
 )
 from brokers.backup_storage.archive.manifest import (
     ArchivedLogStart,
@@ -60,14 +59,13 @@ from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import put_file
-from brokers.embedded.archiver.retention import prune
+from brokers.embedded.archiver.retention import Pruner
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
 MAX_POLL_BYTES: Final = 16 << 20
 """The log entries that one node returns in a round. If more remain, the next round starts immediately."""
-PRUNE_INTERVAL_S: Final = 3600.0
 SNAPSHOT_RETRY_DELAY_S: Final = 10.0
 READ_RETRY_S: Final = 30.0
 """A log that its leader cannot read for this long, as after damage to an entry, restarts from a snapshot."""
@@ -128,7 +126,9 @@ class Archiver:
         self._unreadable_since: dict[int, float] = {}
         self._needs_snapshot: set[int] = set()
         """Groups whose log cannot be read from the first entry."""
-        self._next_prune_at = 0.0
+        self._pruner = Pruner(store, keys, self._folders_in_progress)
+        self._head_before_failure: ArchiveHead | None = None
+        """The head at the start of the last round, if that could not be stored."""
 
     def resume(self, last_known_round: int = 0) -> None:
         """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
@@ -145,6 +145,8 @@ class Archiver:
         manifest = ManifestWriter.open(
             self._store, self._keys, self._name, self._cluster_name, self._last_known_round, self._fence
         )
+        if manifest.head != self._head_before_failure:
+            self._pruner.restart()
         self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
 
@@ -160,8 +162,13 @@ class Archiver:
         Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
         """
         manifest, scan = self._open_archive or self._open()
+        is_urgent, self._head_before_failure = self._head_before_failure is not None, None
+        head = None
         try:
             manifest.check_head()
+            # This precedes the round, because only pruning can end the failures of a full store.
+            self._pruner.run(manifest, settings.retention_s, is_urgent=is_urgent)
+            head = manifest.head
             groups = set(manifest.archived_logs.queues)
             scan.check()
             for group in groups - set(manifest.archived_logs.queues):
@@ -169,6 +176,7 @@ class Archiver:
             self._write_round(manifest, settings)
         except BackupError:
             self._open_archive = None  # The round may be partly written, so only the store knows the state.
+            self._head_before_failure = head
             raise
         self._last_known_round = manifest.head.round
         return manifest.head
@@ -208,10 +216,6 @@ class Archiver:
             logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
         manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
         self._written = declared
-        if time.monotonic() >= self._next_prune_at:
-            self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
-            since = retention_start(manifest.head.gaps, moment, settings.retention_s)
-            prune(self._store, self._keys, manifest, since, self._folders_in_progress)
 
     def _poll(
         self, nodes: Collection[str], archived_logs: Mapping[int, ArchivedLog], max_bytes: int

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,7 +21,7 @@ from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import writer
+from brokers.embedded.archiver import retention, writer
 from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
@@ -51,7 +50,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     fake_clock = Clock()
-    for module in (writer, base_snapshots, manifest_writer, scan):
+    for module in (writer, base_snapshots, manifest_writer, scan, retention):
         monkeypatch.setattr(module, "time", fake_clock)
     return fake_clock
 
@@ -488,7 +487,7 @@ def test_retention_prunes_old_rounds_and_keeps_the_last_base(
     harness: ArchiverHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 30.0)
+    monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 30.0)
     monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=300.0)
     busy, idle = harness.logs.declare("busy"), harness.logs.declare("idle")
@@ -518,7 +517,7 @@ def test_a_forward_jump_of_the_clock_prunes_nothing(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 0.0)
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=150.0)
     queue = harness.logs.declare("orders")
 
@@ -581,32 +580,24 @@ def test_small_chunks_are_merged(
 def test_base_started_during_pruning_is_kept(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The base is not yet tracked when pruning starts, but is in the store when the store is listed."""
-    monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 0.0)
-    listed = ArchiveStore.list_folder
-    put = base_snapshots.put_file
-    started, pruned = threading.Event(), threading.Event()
-
-    def slow_put(*args: Any) -> Any:
-        file = put(*args)
-        if not started.is_set():
-            started.set()
-            assert pruned.wait(60)
-        return file
-
-    def late_list(self: ArchiveStore, name: str, folder: str) -> list[str]:
-        if folder != "bases" or pruned.is_set():
-            return listed(self, name, folder)
-        assert started.wait(60)
-        return listed(self, name, folder)
-
-    monkeypatch.setattr(base_snapshots, "put_file", slow_put)
-    monkeypatch.setattr(ArchiveStore, "list_folder", late_list)
-    harness.logs.declare("orders").publish(b"a", b"b")
-    harness.round()
-    pruned.set()
-    assert any(harness.round().complete is not None for _ in range(1000))
+    """Each round runs one step of pruning, so snapshots start and finish between any two of its steps."""
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    for name in ("PRUNE_INTERVAL_S", "TIME_SLICE_S", "URGENT_TIME_SLICE_S"):
+        monkeypatch.setattr(retention, name, 0.0)
+    monkeypatch.setattr(scan.IntegrityScan, "check", lambda _scan: None)
+    harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=HOUR_S)
+    walk = harness.store.walk
+    # Short listings let several passes finish.
+    monkeypatch.setattr(
+        harness.store,
+        "walk",
+        lambda name, folder: iter([*walk(name, folder)][-8:] if folder == "bases" else []),
+    )
+    queue = harness.logs.declare("orders")
+    for number in range(60):
+        queue.publish(b"%d" % number)
+        harness.round()
+    assert harness.archiver._pruner._last_read[0] > 10
     harness.check()
 
 
@@ -809,3 +800,96 @@ def test_constant_declarations_do_not_hold_back_the_recovery_point(
         assert harness.round().complete == harness.clock.now
         reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
         assert recover_contents(reader, harness.clock.now)["orders"] == []
+
+
+def fill_archive(harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, rounds: int) -> None:
+    """Write a segment for each round, and some base snapshots. Turn off the integrity scan."""
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 1)
+    monkeypatch.setattr(scan.IntegrityScan, "check", lambda _scan: None)
+    harness.settings = ArchiveSettings(snapshot_interval_s=50.0, retention_s=HOUR_S)
+    queue = harness.logs.declare("orders")
+    for number in range(rounds):
+        queue.publish(b"%d" % number)
+        harness.round()
+
+
+def check_retained_times(harness: ArchiverHarness) -> None:
+    earliest = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys).head.earliest or 0.0
+    harness.check([at for at in harness.expected if at >= earliest])
+
+
+def test_pruning_runs_in_time_slices_and_reads_closed_segments_once(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill_archive(harness, monkeypatch, 40)
+    requests: list[object] = []
+
+    def slow(function: Any) -> Any:
+        def call(*arguments: Any) -> Any:
+            requests.append(arguments[-1])
+            harness.clock.now += 0.1
+            return function(*arguments)
+
+        return call
+
+    def run_pass() -> list[object]:
+        requests.clear()
+        for _ in range(100):
+            before = len(requests)
+            harness.archiver.write_round(harness.settings)
+            assert len(requests) - before <= 5
+        return requests
+
+    harness.restart()
+    monkeypatch.setattr(retention, "load_segment", slow(manifest_writer.load_segment))
+    monkeypatch.setattr(harness.store, "remove", slow(harness.store.remove))
+    harness.settings = ArchiveSettings(snapshot_interval_s=HOUR_S, retention_s=300.0)
+    assert len(run_pass()) > 40
+    assert "segments/00000001.json.zst" not in harness.store.list_folder(ARCHIVE_NAME, "segments")
+    harness.clock.now += HOUR_S
+    assert 0 < sum(isinstance(request, int) for request in run_pass()) <= 12
+    check_retained_times(harness)
+
+
+def test_pruning_can_be_interrupted_at_every_step(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    fill_archive(harness, monkeypatch, 16)
+    harness.round()
+    folder = tmp_path / "store" / ARCHIVE_NAME
+    (folder / "chunks" / "0000000001-0000000099.mqa.part").write_bytes(b"half")
+    (folder / "bases" / "9-9-00000000").mkdir()
+    harness.settings = ArchiveSettings(snapshot_interval_s=HOUR_S, retention_s=30.0)
+    remove, deleted = harness.store.remove, []
+
+    def remove_and_fail(name: str, files: list[str]) -> None:
+        remove(name, files)
+        if files and files not in deleted:
+            deleted.append(files)
+            raise BackupError("killed")
+
+    monkeypatch.setattr(harness.store, "remove", remove_and_fail)
+    for _ in range(100):
+        harness.restart()
+        with suppress(BackupError):
+            harness.archiver.write_round(harness.settings)
+            break
+        check_retained_times(harness)
+    check_retained_times(harness)
+    assert len(deleted) > 20
+    assert not list(folder.rglob("*.part"))
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) <= 2
+
+
+def test_the_integrity_scan_lists_the_store_in_time_slices(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def walk_slowly(_name: str, folder: str = "") -> Iterator[tuple[str, int]]:
+        for number in range(0 if folder else 100):
+            harness.clock.now += 0.1
+            yield chunks.chunk_path(number), 1
+
+    monkeypatch.setattr(harness.store, "walk", walk_slowly)
+    started_at = harness.clock.now
+    harness.archiver.write_round(harness.settings)
+    assert 0 < harness.clock.now - started_at < 1

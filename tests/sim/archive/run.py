@@ -20,7 +20,7 @@ from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import writer
+from brokers.embedded.archiver import retention, writer
 from brokers.embedded.engine.management import log_source
 from tests.recovery import recover_contents
 from tests.sim.archive.environment import Executor, FaultyStore, Killed, Source
@@ -64,12 +64,15 @@ class Run:
         )
         patch_attributes(archive_store, {"time": threads})
         patch_attributes(scan, {"MIN_READ_COST_BYTES": 1})
-        thresholds = {
+        thresholds: dict[str, float] = {
             "MAX_POLL_BYTES": rng.choice([400, 1 << 20]),
             "MAX_FULL_LOG_ENTRIES": rng.choice([0, 6, 4096]),
-            "PRUNE_INTERVAL_S": rng.choice([5.0, 3600.0]),
-            "READ_RETRY_S": rng.choice([3.0, 30.0]),
         }
+        interval_s = rng.choice([5.0, 3600.0])
+        # The slices are a few steps long, so that faults and rounds happen during a pass.
+        slices = {"TIME_SLICE_S": 5e-5, "URGENT_TIME_SLICE_S": 1e-4}
+        patch_attributes(retention, {"PRUNE_INTERVAL_S": interval_s, **slices})
+        thresholds["READ_RETRY_S"] = rng.choice([3.0, 30.0])
         patch_attributes(writer, thresholds)
 
     async def run(self) -> None:
