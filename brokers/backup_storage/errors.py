@@ -13,5 +13,9 @@ class StoreFailed(BackupError):
     """The store reported an error, so the state of the file is unknown."""
 
 
+class StoreFull(StoreFailed):
+    """A file was not written, because the disk has too little free space."""
+
+
 class StoreUnavailable(StoreFailed, ClusterUnavailable):
     """The backup store is unreachable. Like an unavailable cluster, this can be retried."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -66,11 +67,16 @@ class Store:
             target = Path(path)
             self._create_folders(name, file)
             partial = target.with_name(target.name + PARTIAL_SUFFIX)
-            with open(partial, "wb", opener=_open_private) as stream:
-                stream.write(data)
-                stream.flush()
-                os.fsync(stream.fileno())
-            partial.replace(target)
+            try:
+                with open(partial, "wb", opener=_open_private) as stream:
+                    stream.write(data)
+                    stream.flush()
+                    os.fsync(stream.fileno())
+                partial.replace(target)
+            except OSError:
+                with suppress(OSError):
+                    partial.unlink()  # It would occupy the last free space of a full disk.
+                raise
             _sync_folder(target.parent)
         except OSError as error:
             raise storage_error(

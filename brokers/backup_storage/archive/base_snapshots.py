@@ -12,6 +12,7 @@ import time
 from array import array
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 
 import msgspec
@@ -98,6 +99,16 @@ class BaseSnapshotWriter:
         job.task = self._pool.submit(self._run, job)
         return job
 
+    def discard(self, job: BaseSnapshotJob) -> None:
+        """Stop a job whose snapshot the manifest has not recorded, and delete its files in the background."""
+        job.stop_requested = True
+        self._pool.submit(self._delete_files, job)
+
+    def _delete_files(self, job: BaseSnapshotJob) -> None:
+        if job.folder:
+            with suppress(ClusterError):  # Pruning deletes them later.
+                self._store.remove_base_snapshot(self._archive, job.folder)
+
     def close(self) -> None:
         """Cancel pending jobs and wait for the running one, which exits on ``stop_requested``."""
         self._pool.shutdown(wait=True, cancel_futures=True)
@@ -111,6 +122,7 @@ class BaseSnapshotWriter:
             except ClusterError as error:
                 job.error = error
                 if job.index is not None:
+                    self._delete_files(job)
                     return
             else:
                 return

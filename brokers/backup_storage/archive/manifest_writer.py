@@ -105,7 +105,9 @@ class ManifestWriter:
             gap = Gap(writer.head.moment or time.time(), None, "damage")
             writer.head = replace(writer.head, gaps=(*writer.head.gaps, gap))
         store.remove(name, [path for path in paths if path > segment_path(segment.number)])
-        writer._write_segment()
+        if loaded is None or writer.head != head:  # A full store must open, so that it can be pruned.
+            writer._write_segment()
+        store.check_fence(name)
         writer._delete_orphaned_chunks()
         return writer
 

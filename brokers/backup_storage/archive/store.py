@@ -5,15 +5,17 @@ File names are generated here and never taken from an archive, so no path can es
 
 from __future__ import annotations
 
+import math
 import os
 import re
+import shutil
 import stat
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import ClassVar, Final, NamedTuple
 
-from brokers.backup_storage.errors import BackupError, StoreFailed
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error
 from brokers.text.translatable import gettext as _
 
@@ -22,6 +24,13 @@ IDENTITY_FILE: Final = "identity"
 FENCE_FILE: Final = "fence"
 MAX_FENCE_BYTES: Final = 200
 MAX_LISTED_KEYS: Final = 1_000
+MAX_RESERVE_BYTES: Final = 64 << 20
+MAX_RESERVE_FRACTION: Final = 0.05
+"""The reserve of a local disk is the smaller of these. Only the manifest may use it, so that pruning can run."""
+RESERVE_FACTORS: Final = {"chunks": 1, "definitions": 1, "bases": 4}
+"""The multiple of the reserve that the files of each folder leave free. Rounds outlast base snapshots."""
+DISK_ALARM_FACTOR: Final = 1.25
+"""On the nodes' disk, this multiple of their alarm's limit stays free too. An alarm clears only above its limit."""
 TAKEOVER_DELAY_S: Final = 1.0
 """A new writer waits this long for a write that its predecessor started before the fence changed."""
 FILE_PATTERN: Final = re.compile(
@@ -41,6 +50,13 @@ class Fence(NamedTuple):
     token: str = ""
 
 
+class NodeDisk(NamedTuple):
+    """The size of the disk of this machine's nodes, and the free space below which they block publishers."""
+
+    total_bytes: int = 0
+    alarm_bytes: int = 0
+
+
 def check_epoch(name: str, epoch: int, site_epoch: int) -> None:
     """Raise BackupError if the archive was written in a later ``epoch`` than that of this site."""
     if epoch > site_epoch:
@@ -57,6 +73,7 @@ class ArchiveStore(Store):
     """The archives under one storage URL. All methods raise BackupError on storage errors."""
 
     file_pattern: ClassVar = FILE_PATTERN
+    node_disk = NodeDisk()
     _fence: Fence | None = None
 
     def claim(self, name: str, fence: Fence, head_epoch: int) -> None:
@@ -80,18 +97,42 @@ class ArchiveStore(Store):
             return Fence()  # The file is missing.
         return Fence(int(match[1]), match[2].decode()) if match else Fence()
 
-    def _check_fence(self, name: str) -> None:
+    def check_fence(self, name: str) -> None:
+        """Raise BackupError if another writer has claimed the archive."""
         if self._fence is not None and self._read_fence(name) != self._fence:
             raise BackupError(_("another archiver has taken over archive %s") % name)
 
     def write(self, name: str, file: str, data: bytes) -> None:
-        """Write a file and read it back, so that a lost or torn write is never recorded as archived."""
+        """Write a file and read it back, so that a lost or torn write is never recorded as archived.
+
+        Raises StoreFull if the file would use the reserve of a local disk.
+        """
         if file not in (FENCE_FILE, IDENTITY_FILE):
-            self._check_fence(name)
+            self.check_fence(name)
+        if self._is_local and (factor := RESERVE_FACTORS.get(file.partition("/")[0])):
+            self._check_free_space(name, len(data), factor)
         super().write(name, file, data)
         if self.read_slice(name, file, 0, len(data) + 1) != data:
             raise BackupError(
                 f"{file} of archive {name} differs from what was just written; check {self.url}"
+            )
+
+    def _check_free_space(self, name: str, size: int, factor: int) -> None:
+        try:
+            disk = shutil.disk_usage(self._folder(name))
+        except OSError as error:
+            raise storage_error(f"cannot read the free space of {self.url}", error) from error
+        reserve = factor * min(MAX_RESERVE_BYTES, MAX_RESERVE_FRACTION * disk.total)
+        # The size identifies the disk. Volumes that share their free space can have different device numbers.
+        if disk.total == self.node_disk.total_bytes:
+            reserve += DISK_ALARM_FACTOR * self.node_disk.alarm_bytes
+        if disk.total and disk.free - size < reserve:  # Some network file systems report no size.
+            raise StoreFull(
+                _(
+                    "the disk of %(store)s is almost full, and the archiver leaves %(reserve)s MiB free; add "
+                    "disk space, or shorten the archive's retention period"
+                )
+                % {"store": self.url, "reserve": math.ceil(reserve / (1 << 20))}
             )
 
     def _create_folders(self, name: str, file: str) -> None:
@@ -164,7 +205,7 @@ class ArchiveStore(Store):
     def remove(self, name: str, files: Iterable[str]) -> None:
         """Delete files, or their temporary versions, from an archive. Missing ones are ignored."""
         for file in files:
-            self._check_fence(name)
+            self.check_fence(name)
             suffix = PARTIAL_SUFFIX if file.endswith(PARTIAL_SUFFIX) else ""
             try:
                 self._files.rm_file(self._path(name, file.removesuffix(suffix)) + suffix)

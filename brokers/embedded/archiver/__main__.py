@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import signal
 import sys
 import threading
 from pathlib import Path
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
+from brokers.backup_storage.archive.store import NodeDisk
 from brokers.embedded.archiver.service import ArchiverService
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.json_log import create_formatter
+from brokers.embedded.engine.node.resource_limits import DISK_FREE_LIMIT_SEGMENTS, ResourceLimits
 from brokers.embedded.engine.safe_log import RateLimit
+from brokers.embedded.engine.storage.catalog import LogSettings
+
+
+def read_node_disk(home: Path) -> NodeDisk:
+    """Compute the limit of the disk alarm as the nodes do. A console without nodes may share a disk with some."""
+    nodes = max(1, len(ClusterConfig.load(home).local_nodes))
+    default_bytes = DISK_FREE_LIMIT_SEGMENTS * LogSettings().fit_to_disk(home).segment_bytes * nodes
+    limits = ResourceLimits.from_environment(nodes, default_bytes)
+    return NodeDisk(shutil.disk_usage(home).total, limits.disk_free_bytes)
 
 
 def main() -> int:
@@ -21,7 +34,7 @@ def main() -> int:
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     home, stop = Path(sys.argv[1]), threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    ArchiverService(EmbeddedCluster(home, is_console=False), home).run(stop)
+    ArchiverService(EmbeddedCluster(home, is_console=False), home, lambda: read_node_disk(home)).run(stop)
     return 0 if stop.is_set() else 1
 
 

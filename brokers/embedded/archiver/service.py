@@ -10,6 +10,7 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from brokers.adapters.control.logs import ARCHIVER_LEASE_S, ArchiveConfig, Archi
 from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.backup_storage.archive.manifest_writer import verify_archive_identity
-from brokers.backup_storage.archive.store import ArchiveStore, Fence
+from brokers.backup_storage.archive.store import ArchiveStore, Fence, NodeDisk
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
@@ -40,8 +41,8 @@ MAX_ROUND_S: Final = 600.0
 class ArchiverService:
     """Sends heartbeats and writes rounds in separate threads, because a round can outlast the lease."""
 
-    def __init__(self, cluster: Cluster, home: Path) -> None:
-        self._cluster, self._home = cluster, home
+    def __init__(self, cluster: Cluster, home: Path, read_node_disk: Callable[[], NodeDisk]) -> None:
+        self._cluster, self._home, self._read_node_disk = cluster, home, read_node_disk
         self._report = ArchiverReport(secrets.token_hex(8), socket.gethostname())
         self._state: tuple[ArchiveState, float] = ArchiveState(None, 0, is_writable=False), 0.0
         """The response to the last heartbeat, and the monotonic time at which that was sent."""
@@ -113,13 +114,15 @@ class ArchiverService:
             return HEARTBEAT_INTERVAL_S  # Base snapshots continue. The fence stops them if the lease is lost.
         if self._archiver is None:
             store, keys = self._open_store(config)
+            store.node_disk = self._read_node_disk()
             fence = Fence(state.epoch, token)
             self._archiver = Archiver(self._cluster, config.name, config.cluster_name, keys, store, fence)
             logger.info("this machine writes archive %s in %s", config.name, store.url)
             self._archiver.resume(state.last_known_round)
         settings = ArchiveSettings(config.base_hours * 3600.0, config.keep_days * 86_400.0)
         head = self._archiver.write_round(settings)
-        self._report = replace(self._report, is_ready=True, problem="", round=head.round)
+        problem = self._archiver.problem and serialize(self._archiver.problem)
+        self._report = replace(self._report, is_ready=True, problem=problem, round=head.round)
         return 0.0 if self._archiver.has_more else ROUND_INTERVAL_S
 
     def _open_store(self, config: ArchiveConfig) -> tuple[ArchiveStore, Keys]:

@@ -55,7 +55,7 @@ from brokers.backup_storage.archive.manifest_writer import ManifestWriter
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.scan import IntegrityScan
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import put_file
@@ -67,6 +67,8 @@ logger = logging.getLogger(__name__)
 MAX_POLL_BYTES: Final = 16 << 20
 """The log entries that one node returns in a round. If more remain, the next round starts immediately."""
 SNAPSHOT_RETRY_DELAY_S: Final = 10.0
+FULL_STORE_RETRY_DELAY_S: Final = 60.0
+"""The delay after a base snapshot that did not fit. Each attempt reads the queue until the store is full."""
 READ_RETRY_S: Final = 30.0
 """A log that its leader cannot read for this long, as after damage to an entry, restarts from a snapshot."""
 
@@ -111,6 +113,8 @@ class Archiver:
         """Jobs that were asked to stop but may still be writing."""
         self._retry_at: dict[int, float] = {}
         """Group -> monotonic time after which a failed snapshot may be retried."""
+        self._store_errors: dict[int, str] = {}
+        """Group -> the error with which the store rejected its last snapshot."""
         self._keys = keys
         self._store = store
         self._name = name
@@ -129,6 +133,12 @@ class Archiver:
         self._pruner = Pruner(store, keys, self._folders_in_progress)
         self._head_before_failure: ArchiveHead | None = None
         """The head at the start of the last round, if that could not be stored."""
+
+    @property
+    def problem(self) -> str:
+        """The reason why base snapshots cannot be stored although rounds are, or an empty string."""
+        error = next(iter(self._store_errors.values()), "")
+        return error and _("cannot store a base snapshot: %(error)s") % {"error": error}
 
     def resume(self, last_known_round: int = 0) -> None:
         """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
@@ -162,8 +172,8 @@ class Archiver:
         Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
         """
         manifest, scan = self._open_archive or self._open()
-        is_urgent, self._head_before_failure = self._head_before_failure is not None, None
-        head = None
+        is_urgent = self._head_before_failure is not None or bool(self._store_errors)
+        head = self._head_before_failure = None
         try:
             manifest.check_head()
             # This precedes the round, because only pruning can end the failures of a full store.
@@ -216,6 +226,8 @@ class Archiver:
             logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
         manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
         self._written = declared
+        for base in round_.bases:
+            self._store_errors.pop(base.group, None)
 
     def _poll(
         self, nodes: Collection[str], archived_logs: Mapping[int, ArchivedLog], max_bytes: int
@@ -266,9 +278,9 @@ class Archiver:
     def _forget_deleted_queues(self, declared: TopologySnapshot) -> None:
         groups = {queue.group for queue in declared.queues}
         self._needs_snapshot &= groups
-        for times in (self._retry_at, self._unreadable_since):
-            for group in times.keys() - groups:
-                del times[group]
+        for by_group in (self._retry_at, self._unreadable_since, self._store_errors):
+            for group in by_group.keys() - groups:
+                del by_group[group]
 
     def _find_restarts(self, manifest: ManifestWriter, declared: TopologySnapshot) -> dict[int, Reason]:
         """Return the Raft groups that must be archived from scratch, with the reason for each.
@@ -433,7 +445,12 @@ class Archiver:
             logger.warning(
                 "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, reason
             )
-            self._retry_at[group] = time.monotonic() + SNAPSHOT_RETRY_DELAY_S
+            if job.base is not None:
+                self._snapshot_writer.discard(job)
+            if isinstance(job.error, StoreFailed):
+                self._store_errors[group] = str(job.error)
+            delay_s = FULL_STORE_RETRY_DELAY_S if isinstance(job.error, StoreFull) else SNAPSHOT_RETRY_DELAY_S
+            self._retry_at[group] = time.monotonic() + delay_s
         return completed
 
     def _schedule_snapshots(
@@ -465,7 +482,7 @@ class Archiver:
     def _cancel_snapshot(self, group: int) -> None:
         job = self._jobs.pop(group, None)
         if job is not None:
-            job.stop_requested = True
+            self._snapshot_writer.discard(job)
             self._canceled_jobs.append(job)
 
     def _folders_in_progress(self) -> set[str]:

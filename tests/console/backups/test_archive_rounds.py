@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
+import os
 import random
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
+from brokers.backup_storage import parts
 from brokers.backup_storage.archive import base_snapshots, chunks, manifest_writer, scan
 from brokers.backup_storage.archive.manifest import ArchiveHead, create_archive
 from brokers.backup_storage.archive.recovery import ArchiveReader
-from brokers.backup_storage.archive.store import ArchiveStore
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.archive.store import ArchiveStore, NodeDisk
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.embedded.archiver import retention, writer
 from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
@@ -701,6 +706,8 @@ def test_base_snapshot_with_another_history_is_not_used(
         queue.publish(b"%d" % number)
         assert harness.round().complete == harness.clock.now
     harness.check()
+    harness.archiver._snapshot_writer._pool.submit(int).result()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) <= len(harness.archiver._jobs)
 
 
 def test_times_that_the_clock_repeats_are_a_gap(harness: ArchiverHarness) -> None:
@@ -893,3 +900,71 @@ def test_the_integrity_scan_lists_the_store_in_time_slices(
     started_at = harness.clock.now
     harness.archiver.write_round(harness.settings)
     assert 0 < harness.clock.now - started_at < 1
+
+
+def limit_disk(monkeypatch: pytest.MonkeyPatch, folder: Path, total: int) -> None:
+    """Simulate a disk of ``total`` bytes that has only the files in ``folder``."""
+
+    def disk_usage(_path: object) -> SimpleNamespace:
+        used = sum(size for _file, size in ArchiveStore(str(folder / "store")).walk(ARCHIVE_NAME))
+        return SimpleNamespace(total=total, free=total - used)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+
+
+def test_a_full_disk_recovers_when_the_retention_is_shortened(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 1)
+    limit_disk(monkeypatch, tmp_path, 3_000_000)
+    harness.store.node_disk = NodeDisk(3_000_000, 500_000)
+    harness.settings = ArchiveSettings(snapshot_interval_s=30.0, retention_s=HOUR_S)
+    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    with suppress(StoreFull):
+        for position in range(40):
+            queue.publish(rng.randbytes(100_000))
+            queue.settle(position)
+            harness.round()
+    harness.restart()
+    with pytest.raises(StoreFull, match="almost full"):
+        harness.round()
+    assert shutil.disk_usage(tmp_path).free > 625_000
+    harness.check()
+    harness.settings = replace(harness.settings, retention_s=30.0)
+    assert harness.round().complete == harness.clock.now
+    check_retained_times(harness)
+
+
+def test_a_base_snapshot_that_does_not_fit_is_deleted_and_reported(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(parts, "TARGET_PART_BYTES", 1)
+    limit_disk(monkeypatch, tmp_path, 2_200_000)
+    harness.settings = replace(ARCHIVE_SETTINGS, snapshot_interval_s=10.0)
+    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    for _ in range(10):
+        queue.publish(rng.randbytes(100_000))
+    for _ in range(4):
+        assert harness.round().complete == harness.clock.now
+    assert "almost full" in harness.archiver.problem
+    assert not harness.store.list_folder(ARCHIVE_NAME, "bases")
+    queue.settle(*range(10))
+    for _ in range(8):
+        harness.round()
+    assert not harness.archiver.problem
+    harness.check()
+
+
+def test_a_store_without_free_space_opens_and_gets_no_partial_file(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def fail(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    harness.round()
+    harness.logs.declare("orders").publish(b"a")
+    monkeypatch.setattr(os, "fsync", fail)
+    harness.restart()
+    with pytest.raises(StoreFailed, match="No space left"):
+        harness.round()
+    assert not list(tmp_path.rglob("*.part"))

@@ -30,9 +30,7 @@ def history_is_identified_by_index() -> None:
 
 @bug
 def store_has_no_identity() -> None:
-    patch_attributes(
-        ArchiveStore, {"_create_folders": Store._create_folders, "_check_fence": lambda *_: None}
-    )
+    patch_attributes(ArchiveStore, {"_create_folders": Store._create_folders, "check_fence": lambda *_: None})
     patch_attributes(manifest_writer.ManifestWriter, {"check_head": lambda manifest: None})
 
 

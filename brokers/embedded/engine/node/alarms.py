@@ -15,7 +15,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.node.cluster.peers import REPLY
-from brokers.embedded.engine.node.resource_limits import ResourceLimits
+from brokers.embedded.engine.node.resource_limits import DISK_FREE_LIMIT_SEGMENTS, ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 
@@ -25,13 +25,6 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.shares import Shares
 
-DISK_FREE_LIMIT_SEGMENTS = 4
-"""Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
-disk_free_limit).
-
-The rest is for in-flight publishes and dead letters: a dead letter takes space before the segment of its original
-message is freed.
-"""
 DISK_RESERVE_FRACTION = 0.25
 """Fraction of the disk limit that even in-flight publishes and dead letters may not use."""
 HYSTERESIS_FACTOR = 0.9

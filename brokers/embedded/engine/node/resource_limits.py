@@ -22,6 +22,13 @@ MIN_HIGH_WATERMARK: Final = 0.25
 """Lower bound of the watermark. A limit below an idle node's memory would block publishers permanently."""
 RABBITMQ_MAX_MESSAGE_BYTES: Final = 16 << 20
 """RabbitMQ's default, which even the smallest node accepts."""
+DISK_FREE_LIMIT_SEGMENTS: Final = 4
+"""Publishing is blocked when the free space is below this many log segments per node on the machine (RabbitMQ's
+disk_free_limit).
+
+The rest is for in-flight publishes and dead letters: a dead letter takes space before the segment of its original
+message is freed.
+"""
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
 
