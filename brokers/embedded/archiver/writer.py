@@ -334,14 +334,7 @@ class Archiver:
         archived_logs = existing | {item.group: ArchivedLog.from_start(item, number) for item in started}
         self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
         polls = self._poll(head_polls, archived_logs, MAX_POLL_BYTES)
-        # A node that has restarted between the polls may have had another history in the first one.
-        valid_polls = [
-            poll for node, poll in first_polls.items() if node in polls and polls[node].boot == poll.boot
-        ]
-        first_ends = {group: head.index for group, (head, _data) in _merge_logs(valid_polls).items()}
-        # The log of a queue that was declared after the first poll was empty then.
-        if next_group := max((poll.next_group for poll in valid_polls), default=0):
-            first_ends = {group: 0 for group in queues if group >= next_group} | first_ends
+        first_ends = self._find_first_ends(declared, first_polls, polls, moment - manifest.head.moment)
         logs = _merge_logs(polls.values())
         is_truncated = sum(len(data) for _head, data in logs.values()) >= MAX_POLL_BYTES
         chunk = RoundFile.empty(self._name, self._keys)
@@ -376,6 +369,26 @@ class Archiver:
             definitions=self._store_definitions(manifest, declared, number),
         )
         return item, bool(self._restarts) or is_truncated
+
+    def _find_first_ends(
+        self, declared: TopologySnapshot, first_polls: _Polls, polls: _Polls, elapsed_s: float
+    ) -> dict[int, int]:
+        """Return the end of each log at the first poll. The last round was ``elapsed_s`` before this one."""
+        # A node that has restarted between the polls may have had another history in the first one.
+        valid = [
+            poll for node, poll in first_polls.items() if node in polls and polls[node].boot == poll.boot
+        ]
+        next_group = max((poll.next_group for poll in valid), default=0)
+        empty = {queue.group for queue in declared.queues if queue.group >= next_group > 0}
+        # A new queue that no node led was still electing its first leader. If it had just lost one instead, its
+        # settlements apply one round later.
+        if self._written is not None and len(valid) == len(declared.nodes) and elapsed_s <= MAX_STALENESS_S:
+            empty |= {queue.group for queue in declared.queues} - {
+                queue.group for queue in self._written.queues
+            }
+        return dict.fromkeys(empty, 0) | {
+            group: head.index for group, (head, _data) in _merge_logs(valid).items()
+        }
 
     def _start_archiving_logs(
         self, queues: list[LoggedQueue], polls: _Polls, manifest: ManifestWriter

@@ -788,6 +788,22 @@ def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
     assert [b"moves"] in recover_contents(reader, harness.clock.now).values()
 
 
+def test_a_queue_that_elects_its_first_leader_during_a_round_does_not_lag(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs, read_topology = harness.logs, harness.logs.topology_snapshot
+    harness.round()
+    logs.declare("new")
+    logs.leaderless.add("new")
+
+    def elect_and_read(*arguments: Any) -> Any:
+        logs.leaderless.clear()
+        return read_topology(*arguments)
+
+    monkeypatch.setattr(logs, "topology_snapshot", elect_and_read)
+    assert harness.round().complete == harness.clock.now
+
+
 def test_constant_declarations_do_not_hold_back_the_recovery_point(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
