@@ -753,14 +753,14 @@ def test_unchanged_definitions_are_stored_once(harness: ArchiverHarness) -> None
 
 def test_a_clock_that_is_set_back_does_not_repeat_base_snapshots(harness: ArchiverHarness) -> None:
     queue = harness.logs.declare("orders")
-    harness.round()
-    harness.clock.now += 8 * HOUR_S
-    harness.round()
+    for hours in (0, 8, 0, 8):  # The first jump causes a snapshot, which is stale after the second.
+        harness.clock.now += hours * HOUR_S
+        harness.round()
     harness.clock.now -= 8 * HOUR_S
     for _ in range(10):
         queue.publish(b"a")
         harness.round()
-    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) == 1
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) == 2
 
 
 @pytest.mark.parametrize("has_changed_before", [False, True])
