@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -24,6 +25,8 @@ FILE_PATTERN: Final = re.compile(
     r"manifest\.json|definitions\.json\.zst|queues/[0-9]{6}/[0-9]{6}\.mqb\.zst"
     r"|console/([0-9]{6}\.sqlite3|secret-key)\.zst"
 )
+PARTIAL_SUFFIX: Final = ".part"
+"""Marks a local file that is not completely written."""
 
 
 class Store:
@@ -63,12 +66,17 @@ class Store:
                 return
             target = Path(path)
             self._create_folders(name, file)
-            partial = target.with_name(target.name + ".part")
-            with open(partial, "wb", opener=_open_private) as stream:
-                stream.write(data)
-                stream.flush()
-                os.fsync(stream.fileno())
-            partial.replace(target)
+            partial = target.with_name(target.name + PARTIAL_SUFFIX)
+            try:
+                with open(partial, "wb", opener=_open_private) as stream:
+                    stream.write(data)
+                    stream.flush()
+                    os.fsync(stream.fileno())
+                partial.replace(target)
+            except OSError:
+                with suppress(OSError):
+                    partial.unlink()  # It would occupy the last free space of a full disk.
+                raise
             _sync_folder(target.parent)
         except OSError as error:
             raise storage_error(

@@ -3,7 +3,8 @@
 Like a backup (``brokers.features.backups.consistent_cut``), a round asks the leaders for their log positions twice:
 settlements apply up to the first position and publishes up to the second. Every message confirmed before the
 round started is therefore included unless it was already settled, and a message that a consumer moved between
-queues is never missing from both.
+queues is never missing from both. The topology is checked after the first positions, so it has every queue to which
+such a message can have moved.
 
 A queue counts as archived only if the checksum of its archived log equals the leader's. Otherwise the cluster has
 another history than the archive, for example after a rollback of its data, and a new timeline starts. So does
@@ -42,7 +43,6 @@ from brokers.backup_storage.archive.coverage import (
     Gap,
     Key,
     Reason,
-    retention_start,
 )
 from brokers.backup_storage.archive.manifest import (
     ArchivedLogStart,
@@ -55,19 +55,20 @@ from brokers.backup_storage.archive.manifest_writer import ManifestWriter
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.scan import IntegrityScan
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import put_file
-from brokers.embedded.archiver.retention import prune
+from brokers.embedded.archiver.retention import Pruner
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
 MAX_POLL_BYTES: Final = 16 << 20
 """The log entries that one node returns in a round. If more remain, the next round starts immediately."""
-PRUNE_INTERVAL_S: Final = 3600.0
 SNAPSHOT_RETRY_DELAY_S: Final = 10.0
+FULL_STORE_RETRY_DELAY_S: Final = 60.0
+"""The delay after a base snapshot that did not fit. Each attempt reads the queue until the store is full."""
 READ_RETRY_S: Final = 30.0
 """A log that its leader cannot read for this long, as after damage to an entry, restarts from a snapshot."""
 
@@ -112,6 +113,8 @@ class Archiver:
         """Jobs that were asked to stop but may still be writing."""
         self._retry_at: dict[int, float] = {}
         """Group -> monotonic time after which a failed snapshot may be retried."""
+        self._store_errors: dict[int, str] = {}
+        """Group -> the error with which the store rejected its last snapshot."""
         self._keys = keys
         self._store = store
         self._name = name
@@ -121,13 +124,21 @@ class Archiver:
         self._declared_by: tuple[str, str] | None = None
         """The metadata leader that returned ``_declared``, and its boot ID."""
         self._written: TopologySnapshot | None = None
-        """The last archived definitions."""
+        """The topology of the last round, whose definitions are archived."""
         self._restarts: dict[int, Reason] = {}
         """Groups whose archived log cannot be continued. The next round starts them again."""
         self._unreadable_since: dict[int, float] = {}
         self._needs_snapshot: set[int] = set()
         """Groups whose log cannot be read from the first entry."""
-        self._next_prune_at = 0.0
+        self._pruner = Pruner(store, keys, self._folders_in_progress)
+        self._head_before_failure: ArchiveHead | None = None
+        """The head at the start of the last round, if that could not be stored."""
+
+    @property
+    def problem(self) -> str:
+        """The reason why base snapshots cannot be stored although rounds are, or an empty string."""
+        error = next(iter(self._store_errors.values()), "")
+        return error and _("cannot store a base snapshot: %(error)s") % {"error": error}
 
     def resume(self, last_known_round: int = 0) -> None:
         """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
@@ -144,6 +155,8 @@ class Archiver:
         manifest = ManifestWriter.open(
             self._store, self._keys, self._name, self._cluster_name, self._last_known_round, self._fence
         )
+        if manifest.head != self._head_before_failure:
+            self._pruner.restart()
         self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
 
@@ -159,8 +172,13 @@ class Archiver:
         Raises ClusterError if the cluster or the store is unavailable; the next round catches up.
         """
         manifest, scan = self._open_archive or self._open()
+        is_urgent = self._head_before_failure is not None or bool(self._store_errors)
+        head = self._head_before_failure = None
         try:
             manifest.check_head()
+            # This precedes the round, because only pruning can end the failures of a full store.
+            self._pruner.run(manifest, settings.retention_s, is_urgent=is_urgent)
+            head = manifest.head
             groups = set(manifest.archived_logs.queues)
             scan.check()
             for group in groups - set(manifest.archived_logs.queues):
@@ -168,13 +186,16 @@ class Archiver:
             self._write_round(manifest, settings)
         except BackupError:
             self._open_archive = None  # The round may be partly written, so only the store knows the state.
+            self._head_before_failure = head
             raise
         self._last_known_round = manifest.head.round
         return manifest.head
 
     def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
         moment = _next_round_time(manifest)
-        declared, first_polls, has_definitions = self._poll_topology(manifest)
+        nodes = (self._declared or self._logs.topology_snapshot()).nodes
+        first_polls = self._poll(nodes, manifest.archived_logs.queues, 0)
+        declared, head_polls, has_definitions = self._poll_topology(manifest, first_polls)
         if not declared.is_writable or declared.epoch != self._fence.epoch:
             raise SiteChanged(_("the role of this site has changed; only the primary site archives"))
         # The step from epoch 0 to 1 only adds a standby. Every other step is a promotion.
@@ -182,10 +203,12 @@ class Archiver:
         manifest.head = replace(manifest.head, epoch=declared.epoch)
         if is_promoted or declared.cluster != manifest.segment.cluster_id:
             self._change_cluster(manifest, declared.cluster)
-        self._boots = {node: poll.boot for node, poll in first_polls.items()}
+        self._boots = {node: poll.boot for node, poll in head_polls.items()}
         self._forget_deleted_queues(declared)
         restarts = self._find_restarts(manifest, declared)
-        round_, self.has_more = self._build_round(manifest, declared, moment, first_polls, restarts, settings)
+        round_, self.has_more = self._build_round(
+            manifest, declared, moment, first_polls, head_polls, restarts, settings
+        )
         if not has_definitions:
             round_ = replace(round_, behind=(METADATA_GROUP, *round_.behind))
         deletions = _find_deletions(manifest, declared, round_, is_promoted=is_promoted)
@@ -203,10 +226,8 @@ class Archiver:
             logger.warning("archive %s starts a new timeline: the cluster's history has changed", self._name)
         manifest.append(round_, lagging, deletions=deletions, is_new_timeline=is_new_timeline)
         self._written = declared
-        if time.monotonic() >= self._next_prune_at:
-            self._next_prune_at = time.monotonic() + PRUNE_INTERVAL_S
-            since = retention_start(manifest.head.gaps, moment, settings.retention_s)
-            prune(self._store, self._keys, manifest, since, self._folders_in_progress)
+        for base in round_.bases:
+            self._store_errors.pop(base.group, None)
 
     def _poll(
         self, nodes: Collection[str], archived_logs: Mapping[int, ArchivedLog], max_bytes: int
@@ -223,27 +244,28 @@ class Archiver:
                 logger.debug("cannot poll the logs of %s: %s", node, error)
         return polls
 
-    def _poll_topology(self, manifest: ManifestWriter) -> tuple[TopologySnapshot, _Polls, bool]:
-        """Return the cluster's definitions, the ends of the logs, and whether the definitions are current."""
-        declared = self._declared or self._logs.topology_snapshot()
-        polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
-        index, node = max(((poll.metadata_index, node) for node, poll in polls.items()), default=(0, ""))
+    def _poll_topology(
+        self, manifest: ManifestWriter, polls: _Polls
+    ) -> tuple[TopologySnapshot, _Polls, bool]:
+        """Return the topology after ``polls``, the ends of its logs, and whether the topology is current."""
+        archived_logs = manifest.archived_logs.queues
+        # The index in ``polls`` is too old: a queue may have been declared before the last log was polled.
+        leaders = self._poll([node for node, poll in polls.items() if poll.metadata_index], archived_logs, 0)
+        index, node = max(((poll.metadata_index, node) for node, poll in leaders.items()), default=(0, ""))
+        declared = self._declared
         if not index:
             nodes = self._logs.topology_snapshot().nodes
-            if self._declared is not None and nodes != declared.nodes:
+            if declared is not None and nodes != declared.nodes:
                 self._declared = replace(declared, nodes=nodes)
-            if self._declared is None or not polls:
+            if declared is None or not polls:
                 raise ClusterUnavailable(
                     "the cluster's metadata has no leader; start a majority of the nodes"
                 )
         # A rollback restarts the nodes, and can lead to the same index with other definitions.
-        elif self._declared is None or (index, (node, polls[node].boot)) != (
-            declared.index,
-            self._declared_by,
-        ):
+        elif declared is None or (index, (node, leaders[node].boot)) != (declared.index, self._declared_by):
             declared = self._declared = self._logs.topology_snapshot(node)
-            self._declared_by = node, polls[node].boot
-            polls = self._poll(declared.nodes, manifest.archived_logs.queues, 0)
+            self._declared_by = node, leaders[node].boot
+            polls = self._poll(declared.nodes, archived_logs, 0)
         return declared, polls, bool(index)
 
     def _change_cluster(self, manifest: ManifestWriter, cluster_id: str) -> None:
@@ -256,9 +278,9 @@ class Archiver:
     def _forget_deleted_queues(self, declared: TopologySnapshot) -> None:
         groups = {queue.group for queue in declared.queues}
         self._needs_snapshot &= groups
-        for times in (self._retry_at, self._unreadable_since):
-            for group in times.keys() - groups:
-                del times[group]
+        for by_group in (self._retry_at, self._unreadable_since, self._store_errors):
+            for group in by_group.keys() - groups:
+                del by_group[group]
 
     def _find_restarts(self, manifest: ManifestWriter, declared: TopologySnapshot) -> dict[int, Reason]:
         """Return the Raft groups that must be archived from scratch, with the reason for each.
@@ -290,10 +312,14 @@ class Archiver:
         declared: TopologySnapshot,
         moment: float,
         first_polls: _Polls,
+        head_polls: _Polls,
         restarts: Collection[int],
         settings: ArchiveSettings,
     ) -> tuple[Round, bool]:
-        """Store the new log entries. Return their manifest record and whether more work is waiting."""
+        """Store the new log entries. Return their manifest record and whether more work is waiting.
+
+        ``first_polls`` precede ``declared`` and limit the settlements. ``head_polls`` also have its new queues.
+        """
         number = manifest.head.round + 1
         queues = {q.group: q for q in declared.queues}
         gone = [group for group in manifest.archived_logs.queues if group not in queues or group in restarts]
@@ -303,22 +329,21 @@ class Archiver:
             if group not in gone
         }
         started = self._start_archiving_logs(
-            [q for group, q in queues.items() if group not in existing], first_polls, manifest
+            [q for group, q in queues.items() if group not in existing], head_polls, manifest
         )
         archived_logs = existing | {item.group: ArchivedLog.from_start(item, number) for item in started}
         self._schedule_snapshots(queues, existing, manifest, moment - settings.snapshot_interval_s)
-        polls = self._poll(first_polls, archived_logs, MAX_POLL_BYTES)
-        # A node that has restarted between the polls may have had another history in the first one.
-        first_logs = _merge_logs(first_polls[node] for node in polls if polls[node].boot == self._boots[node])
+        polls = self._poll(head_polls, archived_logs, MAX_POLL_BYTES)
+        first_ends = self._find_first_ends(declared, first_polls, polls, moment - manifest.head.moment)
         logs = _merge_logs(polls.values())
         is_truncated = sum(len(data) for _head, data in logs.values()) >= MAX_POLL_BYTES
         chunk = RoundFile.empty(self._name, self._keys)
         # The groups that this round archives completely, and the index up to which their settlements apply.
         cuts: dict[int, int] = {}
-        for group in sorted(archived_logs.keys() & first_logs.keys() & logs.keys()):
+        for group in sorted(archived_logs.keys() & first_ends.keys() & logs.keys()):
             archived_log, (head, data) = archived_logs[group], logs[group]
             if self._copy_log(chunk, archived_log, head, data, is_truncated=is_truncated):
-                cuts[group] = max(archived_log.cut, min(first_logs[group][0].index, head.index))
+                cuts[group] = max(archived_log.cut, min(first_ends[group], head.index))
         bases = [
             BaseSnapshot(item.group, 0, moment, manifest.segment.number) for item in started if item.end == 0
         ]
@@ -344,6 +369,26 @@ class Archiver:
             definitions=self._store_definitions(manifest, declared, number),
         )
         return item, bool(self._restarts) or is_truncated
+
+    def _find_first_ends(
+        self, declared: TopologySnapshot, first_polls: _Polls, polls: _Polls, elapsed_s: float
+    ) -> dict[int, int]:
+        """Return the end of each log at the first poll. The last round was ``elapsed_s`` before this one."""
+        # A node that has restarted between the polls may have had another history in the first one.
+        valid = [
+            poll for node, poll in first_polls.items() if node in polls and polls[node].boot == poll.boot
+        ]
+        next_group = max((poll.next_group for poll in valid), default=0)
+        empty = {queue.group for queue in declared.queues if queue.group >= next_group > 0}
+        # A new queue that no node led was still electing its first leader. If it had just lost one instead, its
+        # settlements apply one round later.
+        if self._written is not None and len(valid) == len(declared.nodes) and elapsed_s <= MAX_STALENESS_S:
+            empty |= {queue.group for queue in declared.queues} - {
+                queue.group for queue in self._written.queues
+            }
+        return dict.fromkeys(empty, 0) | {
+            group: head.index for group, (head, _data) in _merge_logs(valid).items()
+        }
 
     def _start_archiving_logs(
         self, queues: list[LoggedQueue], polls: _Polls, manifest: ManifestWriter
@@ -413,7 +458,12 @@ class Archiver:
             logger.warning(
                 "base snapshot of queue %r in vhost %r failed: %s", job.queue.name, job.queue.vhost, reason
             )
-            self._retry_at[group] = time.monotonic() + SNAPSHOT_RETRY_DELAY_S
+            if job.base is not None:
+                self._snapshot_writer.discard(job)
+            if isinstance(job.error, StoreFailed):
+                self._store_errors[group] = str(job.error)
+            delay_s = FULL_STORE_RETRY_DELAY_S if isinstance(job.error, StoreFull) else SNAPSHOT_RETRY_DELAY_S
+            self._retry_at[group] = time.monotonic() + delay_s
         return completed
 
     def _schedule_snapshots(
@@ -436,14 +486,16 @@ class Archiver:
         if queue.group in self._jobs or time.monotonic() < self._retry_at.get(queue.group, 0.0):
             return
         segment, boots = manifest.segment.number, self._boots
-        job = self._jobs[queue.group] = self._snapshot_writer.start(queue, segment, min_index, boots)
+        job = self._jobs[queue.group] = self._snapshot_writer.start(
+            queue, segment, min_index, boots, manifest.head.moment
+        )
         if checksum is not None:
             job.record_checksum(min_index, checksum)
 
     def _cancel_snapshot(self, group: int) -> None:
         job = self._jobs.pop(group, None)
         if job is not None:
-            job.stop_requested = True
+            self._snapshot_writer.discard(job)
             self._canceled_jobs.append(job)
 
     def _folders_in_progress(self) -> set[str]:
@@ -456,7 +508,13 @@ class Archiver:
     def _store_definitions(
         self, manifest: ManifestWriter, declared: TopologySnapshot, number: int
     ) -> File | None:
-        if self._written is declared and manifest.archived_logs.definitions is not None:
+        # Many metadata entries, such as a standby's progress, do not change the definitions.
+        is_unchanged = self._written is declared or (
+            # Unlike the encoded form, Python's equality does not distinguish 1 from true.
+            self._written is not None
+            and json.dumps(self._written.definitions) == json.dumps(declared.definitions)
+        )
+        if is_unchanged and manifest.archived_logs.definitions is not None:
             return None
         definitions = (
             declared.definitions if self._keys.encrypting else mask_definitions(declared.definitions)

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
+import os
 import random
-import threading
+import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from brokers.adapters.entries import QueueState
 from brokers.adapters.errors import ClusterUnavailable
+from brokers.backup_storage import parts
 from brokers.backup_storage.archive import base_snapshots, chunks, manifest_writer, scan
 from brokers.backup_storage.archive.manifest import ArchiveHead, create_archive
 from brokers.backup_storage.archive.recovery import ArchiveReader
-from brokers.backup_storage.archive.store import ArchiveStore
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.archive.store import ArchiveStore, NodeDisk
+from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import writer
+from brokers.embedded.archiver import retention, writer
 from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
@@ -49,7 +55,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     fake_clock = Clock()
-    for module in (writer, base_snapshots, manifest_writer, scan):
+    for module in (writer, base_snapshots, manifest_writer, scan, retention):
         monkeypatch.setattr(module, "time", fake_clock)
     return fake_clock
 
@@ -486,7 +492,7 @@ def test_retention_prunes_old_rounds_and_keeps_the_last_base(
     harness: ArchiverHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 30.0)
+    monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 30.0)
     monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=300.0)
     busy, idle = harness.logs.declare("busy"), harness.logs.declare("idle")
@@ -516,7 +522,7 @@ def test_a_forward_jump_of_the_clock_prunes_nothing(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 0.0)
     harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=150.0)
     queue = harness.logs.declare("orders")
 
@@ -579,32 +585,24 @@ def test_small_chunks_are_merged(
 def test_base_started_during_pruning_is_kept(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The base is not yet tracked when pruning starts, but is in the store when the store is listed."""
-    monkeypatch.setattr(writer, "MAX_FULL_LOG_ENTRIES", 0)
-    monkeypatch.setattr(writer, "PRUNE_INTERVAL_S", 0.0)
-    listed = ArchiveStore.list_folder
-    put = base_snapshots.put_file
-    started, pruned = threading.Event(), threading.Event()
-
-    def slow_put(*args: Any) -> Any:
-        file = put(*args)
-        if not started.is_set():
-            started.set()
-            assert pruned.wait(60)
-        return file
-
-    def late_list(self: ArchiveStore, name: str, folder: str) -> list[str]:
-        if folder != "bases" or pruned.is_set():
-            return listed(self, name, folder)
-        assert started.wait(60)
-        return listed(self, name, folder)
-
-    monkeypatch.setattr(base_snapshots, "put_file", slow_put)
-    monkeypatch.setattr(ArchiveStore, "list_folder", late_list)
-    harness.logs.declare("orders").publish(b"a", b"b")
-    harness.round()
-    pruned.set()
-    assert any(harness.round().complete is not None for _ in range(1000))
+    """Each round runs one step of pruning, so snapshots start and finish between any two of its steps."""
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    for name in ("PRUNE_INTERVAL_S", "TIME_SLICE_S", "URGENT_TIME_SLICE_S"):
+        monkeypatch.setattr(retention, name, 0.0)
+    monkeypatch.setattr(scan.IntegrityScan, "check", lambda _scan: None)
+    harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=HOUR_S)
+    walk = harness.store.walk
+    # Short listings let several passes finish.
+    monkeypatch.setattr(
+        harness.store,
+        "walk",
+        lambda name, folder: iter([*walk(name, folder)][-8:] if folder == "bases" else []),
+    )
+    queue = harness.logs.declare("orders")
+    for number in range(60):
+        queue.publish(b"%d" % number)
+        harness.round()
+    assert harness.archiver._pruner._last_read[0] > 10
     harness.check()
 
 
@@ -708,6 +706,8 @@ def test_base_snapshot_with_another_history_is_not_used(
         queue.publish(b"%d" % number)
         assert harness.round().complete == harness.clock.now
     harness.check()
+    harness.archiver._snapshot_writer._pool.submit(int).result()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) <= len(harness.archiver._jobs)
 
 
 def test_times_that_the_clock_repeats_are_a_gap(harness: ArchiverHarness) -> None:
@@ -738,3 +738,249 @@ def test_the_archiver_forgets_the_failures_of_deleted_queues(harness: ArchiverHa
     logs.delete("damaged")
     harness.round()
     assert (archiver._needs_snapshot, archiver._unreadable_since, archiver._retry_at) == (set(), {}, {})
+
+
+def test_unchanged_definitions_are_stored_once(harness: ArchiverHarness) -> None:
+    for _ in range(3):
+        harness.logs.topology += 1
+        harness.round()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "definitions")) == 1
+    harness.logs.declare("orders")
+    harness.round()
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert reader.definitions(reader.point_at(harness.clock.now))["queues"] == [{"name": "orders"}]
+
+
+def test_a_clock_that_is_set_back_does_not_repeat_base_snapshots(harness: ArchiverHarness) -> None:
+    queue = harness.logs.declare("orders")
+    for hours in (0, 8, 0, 8):  # The first jump causes a snapshot, which is stale after the second.
+        harness.clock.now += hours * HOUR_S
+        harness.round()
+    harness.clock.now -= 8 * HOUR_S
+    for _ in range(10):
+        queue.publish(b"a")
+        harness.round()
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) == 2
+
+
+@pytest.mark.parametrize("has_changed_before", [False, True])
+@pytest.mark.parametrize("step", range(8))
+def test_message_that_moves_to_a_new_queue_during_a_round_is_restored(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, step: int, has_changed_before: bool
+) -> None:
+    """The queue is declared before the poll with the number ``step``. Nodes answer one after another."""
+    logs, steps = harness.logs, itertools.count()
+    source, poll = logs.declare("source"), logs.poll
+    source.publish(b"moves")
+    harness.round()
+    logs.topology += has_changed_before
+
+    def move_and_poll(*arguments: Any) -> Any:
+        if next(steps) == step:
+            logs.declare("target").publish(b"moves")
+            source.settle(0)
+        return poll(*arguments)
+
+    monkeypatch.setattr(writer, "ThreadPoolExecutor", lambda _workers: ThreadPoolExecutor(1))
+    monkeypatch.setattr(logs, "poll", move_and_poll)
+    assert harness.round().complete == harness.clock.now
+    reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+    assert [b"moves"] in recover_contents(reader, harness.clock.now).values()
+
+
+def test_a_queue_that_elects_its_first_leader_during_a_round_does_not_lag(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs, read_topology = harness.logs, harness.logs.topology_snapshot
+    harness.round()
+    logs.declare("new")
+    logs.leaderless.add("new")
+
+    def elect_and_read(*arguments: Any) -> Any:
+        logs.leaderless.clear()
+        return read_topology(*arguments)
+
+    monkeypatch.setattr(logs, "topology_snapshot", elect_and_read)
+    assert harness.round().complete == harness.clock.now
+
+
+def test_constant_declarations_do_not_hold_back_the_recovery_point(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs, poll = harness.logs, harness.logs.poll
+    queue = logs.declare("orders")
+
+    def poll_and_declare(*arguments: Any) -> Any:
+        result = poll(*arguments)
+        logs.declare(f"q{logs.topology}")
+        return result
+
+    monkeypatch.setattr(writer, "ThreadPoolExecutor", lambda _workers: ThreadPoolExecutor(1))
+    monkeypatch.setattr(logs, "poll", poll_and_declare)
+    for position in range(3):
+        queue.publish(b"settled")
+        queue.settle(position)
+        assert harness.round().complete == harness.clock.now
+        reader = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys)
+        assert recover_contents(reader, harness.clock.now)["orders"] == []
+
+
+def fill_archive(harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, rounds: int) -> None:
+    """Write a segment for each round, and some base snapshots. Turn off the integrity scan."""
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 1)
+    monkeypatch.setattr(scan.IntegrityScan, "check", lambda _scan: None)
+    harness.settings = ArchiveSettings(snapshot_interval_s=50.0, retention_s=HOUR_S)
+    queue = harness.logs.declare("orders")
+    for number in range(rounds):
+        queue.publish(b"%d" % number)
+        harness.round()
+
+
+def check_retained_times(harness: ArchiverHarness) -> None:
+    earliest = ArchiveReader(harness.store, ARCHIVE_NAME, harness.keys).head.earliest or 0.0
+    harness.check([at for at in harness.expected if at >= earliest])
+
+
+def test_pruning_runs_in_time_slices_and_reads_closed_segments_once(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill_archive(harness, monkeypatch, 40)
+    requests: list[object] = []
+
+    def slow(function: Any) -> Any:
+        def call(*arguments: Any) -> Any:
+            requests.append(arguments[-1])
+            harness.clock.now += 0.1
+            return function(*arguments)
+
+        return call
+
+    def run_pass() -> list[object]:
+        requests.clear()
+        for _ in range(100):
+            before = len(requests)
+            harness.archiver.write_round(harness.settings)
+            assert len(requests) - before <= 5
+        return requests
+
+    harness.restart()
+    monkeypatch.setattr(retention, "load_segment", slow(manifest_writer.load_segment))
+    monkeypatch.setattr(harness.store, "remove", slow(harness.store.remove))
+    harness.settings = ArchiveSettings(snapshot_interval_s=HOUR_S, retention_s=300.0)
+    assert len(run_pass()) > 40
+    assert "segments/00000001.json.zst" not in harness.store.list_folder(ARCHIVE_NAME, "segments")
+    harness.clock.now += HOUR_S
+    assert 0 < sum(isinstance(request, int) for request in run_pass()) <= 12
+    check_retained_times(harness)
+
+
+def test_pruning_can_be_interrupted_at_every_step(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    fill_archive(harness, monkeypatch, 16)
+    harness.round()
+    folder = tmp_path / "store" / ARCHIVE_NAME
+    (folder / "chunks" / "0000000001-0000000099.mqa.part").write_bytes(b"half")
+    (folder / "bases" / "9-9-00000000").mkdir()
+    harness.settings = ArchiveSettings(snapshot_interval_s=HOUR_S, retention_s=30.0)
+    remove, deleted = harness.store.remove, []
+
+    def remove_and_fail(name: str, files: list[str]) -> None:
+        remove(name, files)
+        if files and files not in deleted:
+            deleted.append(files)
+            raise BackupError("killed")
+
+    monkeypatch.setattr(harness.store, "remove", remove_and_fail)
+    for _ in range(100):
+        harness.restart()
+        with suppress(BackupError):
+            harness.archiver.write_round(harness.settings)
+            break
+        check_retained_times(harness)
+    check_retained_times(harness)
+    assert len(deleted) > 20
+    assert not list(folder.rglob("*.part"))
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "bases")) <= 2
+
+
+def test_the_integrity_scan_lists_the_store_in_time_slices(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def walk_slowly(_name: str, folder: str = "") -> Iterator[tuple[str, int]]:
+        for number in range(0 if folder else 100):
+            harness.clock.now += 0.1
+            yield chunks.chunk_path(number), 1
+
+    monkeypatch.setattr(harness.store, "walk", walk_slowly)
+    started_at = harness.clock.now
+    harness.archiver.write_round(harness.settings)
+    assert 0 < harness.clock.now - started_at < 1
+
+
+def limit_disk(monkeypatch: pytest.MonkeyPatch, folder: Path, total: int) -> None:
+    """Simulate a disk of ``total`` bytes that has only the files in ``folder``."""
+
+    def disk_usage(_path: object) -> SimpleNamespace:
+        used = sum(size for _file, size in ArchiveStore(str(folder / "store")).walk(ARCHIVE_NAME))
+        return SimpleNamespace(total=total, free=total - used)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+
+
+def test_a_full_disk_recovers_when_the_retention_is_shortened(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 1)
+    limit_disk(monkeypatch, tmp_path, 3_000_000)
+    harness.store.node_disk = NodeDisk(3_000_000, 500_000)
+    harness.settings = ArchiveSettings(snapshot_interval_s=30.0, retention_s=HOUR_S)
+    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    with suppress(StoreFull):
+        for position in range(40):
+            queue.publish(rng.randbytes(100_000))
+            queue.settle(position)
+            harness.round()
+    harness.restart()
+    with pytest.raises(StoreFull, match="almost full"):
+        harness.round()
+    assert shutil.disk_usage(tmp_path).free > 625_000
+    harness.check()
+    harness.settings = replace(harness.settings, retention_s=30.0)
+    assert harness.round().complete == harness.clock.now
+    check_retained_times(harness)
+
+
+def test_a_base_snapshot_that_does_not_fit_is_deleted_and_reported(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(parts, "TARGET_PART_BYTES", 1)
+    limit_disk(monkeypatch, tmp_path, 2_200_000)
+    harness.settings = replace(ARCHIVE_SETTINGS, snapshot_interval_s=10.0)
+    queue, rng = harness.logs.declare("orders"), random.Random(1)
+    for _ in range(10):
+        queue.publish(rng.randbytes(100_000))
+    for _ in range(4):
+        assert harness.round().complete == harness.clock.now
+    assert "almost full" in harness.archiver.problem
+    assert not harness.store.list_folder(ARCHIVE_NAME, "bases")
+    queue.settle(*range(10))
+    for _ in range(8):
+        harness.round()
+    assert not harness.archiver.problem
+    harness.check()
+
+
+def test_a_store_without_free_space_opens_and_gets_no_partial_file(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def fail(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    harness.round()
+    harness.logs.declare("orders").publish(b"a")
+    monkeypatch.setattr(os, "fsync", fail)
+    harness.restart()
+    with pytest.raises(StoreFailed, match="No space left"):
+        harness.round()
+    assert not list(tmp_path.rglob("*.part"))
