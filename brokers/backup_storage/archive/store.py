@@ -51,10 +51,10 @@ class Fence(NamedTuple):
 
 
 class NodeDisk(NamedTuple):
-    """The size of the disk of this machine's nodes, and the free space below which they block publishers."""
+    """A folder on the disk of this machine's nodes, and the free space below which they block publishers."""
 
-    total_bytes: int = 0
-    alarm_bytes: int = 0
+    path: Path
+    alarm_bytes: int
 
 
 def check_epoch(name: str, epoch: int, site_epoch: int) -> None:
@@ -73,7 +73,7 @@ class ArchiveStore(Store):
     """The archives under one storage URL. All methods raise BackupError on storage errors."""
 
     file_pattern: ClassVar = FILE_PATTERN
-    node_disk = NodeDisk()
+    node_disk: NodeDisk | None = None
     _fence: Fence | None = None
 
     def claim(self, name: str, fence: Fence, head_epoch: int) -> None:
@@ -120,12 +120,11 @@ class ArchiveStore(Store):
     def _check_free_space(self, name: str, size: int, factor: int) -> None:
         try:
             disk = shutil.disk_usage(self._folder(name))
+            alarm_bytes = self._get_alarm_bytes(disk.total, disk.free)
         except OSError as error:
             raise storage_error(f"cannot read the free space of {self.url}", error) from error
         reserve = factor * min(MAX_RESERVE_BYTES, MAX_RESERVE_FRACTION * disk.total)
-        # The size identifies the disk. Volumes that share their free space can have different device numbers.
-        if disk.total == self.node_disk.total_bytes:
-            reserve += DISK_ALARM_FACTOR * self.node_disk.alarm_bytes
+        reserve += DISK_ALARM_FACTOR * alarm_bytes
         if disk.total and disk.free - size < reserve:  # Some network file systems report no size.
             raise StoreFull(
                 _(
@@ -134,6 +133,15 @@ class ArchiveStore(Store):
                 )
                 % {"store": self.url, "reserve": math.ceil(reserve / (1 << 20))}
             )
+
+    def _get_alarm_bytes(self, total_bytes: int, free_bytes: int) -> int:
+        """Return the limit of the nodes' disk alarm if they use the disk with these sizes, and otherwise 0."""
+        if self.node_disk is None:
+            return 0
+        # Volumes that share their free space can have different device numbers, and separate ones the same size.
+        disk = shutil.disk_usage(self.node_disk.path)
+        is_shared = disk.total == total_bytes and abs(disk.free - free_bytes) < MAX_RESERVE_BYTES
+        return self.node_disk.alarm_bytes if is_shared else 0
 
     def _create_folders(self, name: str, file: str) -> None:
         # Only the identity file creates the archive's folder. No other write succeeds on an empty mount point.

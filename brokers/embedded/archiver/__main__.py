@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import signal
 import sys
 import threading
@@ -25,7 +24,7 @@ def read_node_disk(home: Path) -> NodeDisk:
     nodes = max(1, len(ClusterConfig.load(home).local_nodes))
     default_bytes = DISK_FREE_LIMIT_SEGMENTS * LogSettings().fit_to_disk(home).segment_bytes * nodes
     limits = ResourceLimits.from_environment(nodes, default_bytes)
-    return NodeDisk(shutil.disk_usage(home).total, limits.disk_free_bytes)
+    return NodeDisk(home, limits.disk_free_bytes)
 
 
 def main() -> int:

@@ -47,6 +47,8 @@ class Pruner:
         self._manifest: ManifestWriter
         self._steps: Iterator[None] | None = None
         """The pass in progress."""
+        self.error = ""
+        """The error that ended a pass, until another one completes."""
         self._started_at = -math.inf
         self._retention_s = 0.0
         self._last_references: dict[str, int] = {}
@@ -54,6 +56,10 @@ class Pruner:
         self._first_read = 0
         self._last_read = 0, ""
         """The number of the last segment in ``_last_references``, and the hash of all rounds before it."""
+
+    @property
+    def is_in_progress(self) -> bool:
+        return self._steps is not None
 
     def restart(self) -> None:
         """Start the pass in progress again, because the archive may have changed."""
@@ -90,6 +96,7 @@ class Pruner:
         initial = pivot[1].definitions if pivot is not None else None
         yield from self._delete_below("definitions", _first_round(pivot), initial.path if initial else "")
         yield from self._delete_base_snapshots(pivot)
+        self.error = ""
 
     def _load(self, number: int) -> _Loaded | None:
         arguments = self._store, self._keys, self._manifest.head.archive, number
@@ -179,10 +186,13 @@ class Pruner:
         self._last_references = {
             folder: last for folder, last in self._last_references.items() if last >= pivot
         }
+        has_skipped = False
         while True:
-            if (loaded := self._load(number)) is not None:
+            if (loaded := self._load(number)) is None:
+                has_skipped = True  # The next pass tries this segment again.
+            else:
                 self._last_references |= dict.fromkeys(_base_folders(*loaded), number)
-                self._last_read = number, loaded[0].chain
+                self._last_read = self._last_read if has_skipped else (number, loaded[0].chain)
             if number >= self._manifest.head.segment:
                 current = _base_folders(self._manifest.segment, self._manifest.archived_logs)
                 self._last_references |= dict.fromkeys(current, number)

@@ -20,7 +20,7 @@ from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.backup_storage.archive.manifest_writer import verify_archive_identity
 from brokers.backup_storage.archive.store import ArchiveStore, Fence, NodeDisk
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.errors import BackupError, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
 from brokers.environment import env
@@ -89,6 +89,8 @@ class ArchiverService:
             logger.warning("cannot write the archive: %s", error)
         # One failed round is retried here, because a change of the writer takes longer.
         is_ready = report.is_ready and not report.problem and self._archiver is not None
+        # Another writer would start the pruning again, which alone can free the space.
+        is_ready |= isinstance(error, StoreFull) and self._archiver is not None and self._archiver.is_pruning
         self._report = replace(report, problem=problem, is_ready=is_ready)
         self._next_check_at = time.monotonic() + STORE_CHECK_INTERVAL_S
 

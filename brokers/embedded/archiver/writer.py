@@ -136,9 +136,14 @@ class Archiver:
 
     @property
     def problem(self) -> str:
-        """The reason why base snapshots cannot be stored although rounds are, or an empty string."""
-        error = next(iter(self._store_errors.values()), "")
-        return error and _("cannot store a base snapshot: %(error)s") % {"error": error}
+        """The reason why base snapshots or pruning fail although rounds are stored, or an empty string."""
+        if error := next(iter(self._store_errors.values()), ""):
+            return _("cannot store a base snapshot: %(error)s") % {"error": error}
+        return self._pruner.error and _("cannot prune the archive: %(error)s") % {"error": self._pruner.error}
+
+    @property
+    def is_pruning(self) -> bool:
+        return self._pruner.is_in_progress
 
     def resume(self, last_known_round: int = 0) -> None:
         """Open the existing archive. ``last_known_round`` is the last archiving round known to be written.
@@ -157,6 +162,7 @@ class Archiver:
         )
         if manifest.head != self._head_before_failure:
             self._pruner.restart()
+            self._store_errors.clear()  # The store may have recorded a snapshot in the round that failed.
         self._open_archive = manifest, IntegrityScan(self._store, self._keys, manifest)
         return self._open_archive
 
@@ -177,7 +183,7 @@ class Archiver:
         try:
             manifest.check_head()
             # This precedes the round, because only pruning can end the failures of a full store.
-            self._pruner.run(manifest, settings.retention_s, is_urgent=is_urgent)
+            self._prune(manifest, settings, is_urgent=is_urgent)
             head = manifest.head
             groups = set(manifest.archived_logs.queues)
             scan.check()
@@ -190,6 +196,15 @@ class Archiver:
             raise
         self._last_known_round = manifest.head.round
         return manifest.head
+
+    def _prune(self, manifest: ManifestWriter, settings: ArchiveSettings, *, is_urgent: bool) -> None:
+        try:
+            self._pruner.run(manifest, settings.retention_s, is_urgent=is_urgent)
+        except BackupError as error:
+            # A failed round would cancel the base snapshots in progress, so fail it only if the head is uncertain.
+            manifest.check_head()
+            self._pruner.error = str(error)
+            logger.warning("cannot prune archive %s: %s", self._name, error)
 
     def _write_round(self, manifest: ManifestWriter, settings: ArchiveSettings) -> None:
         moment = _next_round_time(manifest)

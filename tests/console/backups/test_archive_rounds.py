@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -933,7 +934,7 @@ def test_a_full_disk_recovers_when_the_retention_is_shortened(
 ) -> None:
     monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 1)
     limit_disk(monkeypatch, tmp_path, 3_000_000)
-    harness.store.node_disk = NodeDisk(3_000_000, 500_000)
+    harness.store.node_disk = NodeDisk(tmp_path, 500_000)
     harness.settings = ArchiveSettings(snapshot_interval_s=30.0, retention_s=HOUR_S)
     queue, rng = harness.logs.declare("orders"), random.Random(1)
     with suppress(StoreFull):
@@ -948,6 +949,34 @@ def test_a_full_disk_recovers_when_the_retention_is_shortened(
     harness.check()
     harness.settings = replace(harness.settings, retention_s=30.0)
     assert harness.round().complete == harness.clock.now
+    check_retained_times(harness)
+
+
+def test_another_disk_of_the_same_size_needs_no_reserve_for_the_nodes(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.store.node_disk = NodeDisk(home := Path("/nodes"), 48 << 30)
+
+    def disk_usage(path: object) -> SimpleNamespace:
+        return SimpleNamespace(total=100 << 30, free=(90 if path == home else 55) << 30)
+
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    harness.logs.declare("orders").publish(b"1")
+    assert harness.round().complete == harness.clock.now
+
+
+def test_a_pruning_error_is_reported_and_fails_no_round(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill_archive(harness, monkeypatch, 12)
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.store, "remove", Mock(side_effect=StoreFailed("permission denied")))
+        harness.settings = replace(harness.settings, retention_s=20.0)
+        assert harness.round().complete == harness.clock.now
+    assert harness.archiver.problem == "cannot prune the archive: permission denied"
+    harness.settings = replace(harness.settings, retention_s=10.0)
+    harness.round()
+    assert not harness.archiver.problem
     check_retained_times(harness)
 
 
