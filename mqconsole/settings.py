@@ -249,6 +249,7 @@ ACCOUNT_ADAPTER = "mqconsole.accounts.mfa.ConsoleAccountAdapter"
 ACCOUNT_EMAIL_VERIFICATION = "none"
 ACCOUNT_LOGIN_METHODS = {"username"}
 ACCOUNT_SIGNUP_FIELDS = ["username*", "password1*"]
+ACCOUNT_REAUTHENTICATION_METHODS = {"password", "mfa"}  # the default adds codes sent by email
 ACCOUNT_REAUTHENTICATION_TIMEOUT = MQ_PROOF_SECONDS
 
 # Single sign-on.

@@ -61,6 +61,13 @@ class ConsoleAccountAdapter(DefaultAccountAdapter):
     def get_client_ip(self, request: HttpRequest) -> str:
         return client_address(request)
 
+    def is_reauthentication_required(self, *, app: str, **kwargs: Any) -> bool:
+        """Rely on the identity provider if the user has no password or second factor. allauth would deny access."""
+        user = context.request.user
+        if isinstance(user, User) and not self.get_reauthentication_methods(user):
+            return _must_sign_in_again(context.request, user)
+        return bool(super().is_reauthentication_required(app=app, **kwargs))
+
     def pre_login(self, request: HttpRequest, user: User, **kwargs: Any) -> Any:
         request.session[PENDING_AUTH_HASH] = user.get_session_auth_hash()
         return super().pre_login(request, user, **kwargs)
@@ -141,7 +148,7 @@ def _has_second_factor(user: User) -> bool:
 
 def _must_sign_in_again(request: HttpRequest, user: User) -> bool:
     """Return whether ``user`` must re-authenticate at the identity provider before adding a second factor."""
-    # allauth asks for the password or an existing factor, but lets a user who has neither pass.
+    # allauth asks for the password or an existing factor, but cannot re-authenticate a user who has neither.
     if user.has_usable_password() or _has_second_factor(user):
         return False
     auth_time = request.session.get(reauthentication.AUTHENTICATED_AT_KEY)

@@ -50,6 +50,8 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         if sociallogin.state.get("process") == "connect":
             # A cross-site request could link a signed-in user to another person's identity at the provider.
             raise PermissionDenied
+        # allauth would store the token unencrypted in the session, for a logout that the console does not offer.
+        sociallogin.state.pop("id_token", None)
         data = sociallogin.account.extra_data
         # OpenID Connect Core 1.0, section 5.3.2: otherwise the userinfo response must not be used.
         if data.get("id_token", {}).get("sub") != data["userinfo"]["sub"]:
@@ -58,6 +60,8 @@ class SingleSignOnAdapter(DefaultSocialAccountAdapter):
         if sociallogin.is_existing and roles:
             sociallogin.user.groups.set(roles)
             store_grant(sociallogin.user, sociallogin)
+            # While the sign-in waits for the second factor, allauth would store these unencrypted in the session.
+            sociallogin.token = None
         elif sociallogin.is_existing and (sociallogin.user.groups.exists() or sociallogin.user.is_confirmed):
             withdraw_access(sociallogin.user, "the identity provider gives the user no role")
         if not roles:

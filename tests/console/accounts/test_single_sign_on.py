@@ -13,6 +13,7 @@ from typing import Any
 import jwt
 import pytest
 import requests
+from allauth.account.models import EmailAddress
 from allauth.socialaccount.internal import jwtkit
 from allauth.socialaccount.internal.jwtkit import verify_and_decode
 from allauth.socialaccount.models import SocialAccount
@@ -233,6 +234,28 @@ def test_the_second_factor_does_not_renew_the_providers_login_time(
     client.post(reverse("mfa_authenticate"), {"code": totp_code_for_user(User.objects.get())})
     response = client.post(reverse("tokens"), {"name": "x", "scope": "read", "days": 1})
     assert (response.status_code != 409, ApiToken.objects.exists()) == (is_recent, is_recent)
+
+
+def test_a_verified_email_address_is_no_reauthentication_method(identity_provider: Provider) -> None:
+    identity_provider.sign_in("ada", "mq-admins")
+    client = Client()
+    sign_in(client)
+    EmailAddress.objects.update_or_create(user=User.objects.get(), defaults={"verified": True})
+    set_up_totp(client)
+    response = client.get(reverse("mfa_deactivate_totp"))
+    assert response.headers["Location"].startswith(reverse("mfa_reauthenticate"))
+
+
+def test_the_session_contains_no_provider_token(identity_provider: Provider) -> None:
+    identity_provider.sign_in("ada", "mq-admins")
+    signed_in, awaiting_code = Client(), Client()
+    sign_in(signed_in)
+    set_up_totp(signed_in)
+    assert sign_in(awaiting_code).headers["Location"] == reverse("mfa_authenticate")
+    for client in (signed_in, awaiting_code):
+        stored = json.dumps(dict(client.session))
+        assert not re.search(r"eyJ[\w-]+\.eyJ", stored)  # any JWT, such as the ID token
+        assert ProviderGrant.objects.get().tokens["refresh_token"] not in stored
 
 
 class SignedInUser:
