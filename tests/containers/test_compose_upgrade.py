@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -29,6 +30,8 @@ pytestmark = pytest.mark.extended
 
 RELEASE_FORMAT: Final = NEWEST_FORMAT - 1
 OVERRIDES: Final = ("compose.protocols.yaml", "compose.standby.yaml")
+WORKER_RECONNECT: Final = re.compile(r" worker \| (Traceback|.* Couldn't ack \d+, reason:\w*Connection)")
+"""Celery logs these lines when its node stops. Any other failure of the worker also has a line with ERROR."""
 
 
 class Version(NamedTuple):
@@ -76,7 +79,8 @@ class ComposeSites(PairedSites[Node]):
 
     def list_logged_faults(self) -> list[str]:
         logs = [*self._removed_logs, *(site.run("logs").stdout for site in (self.east, self.west))]
-        return [line for log in logs for line in LOGGED_FAULT.findall(log)]
+        faults = (line for log in logs for line in LOGGED_FAULT.findall(log))
+        return [line for line in faults if not WORKER_RECONNECT.search(line)]
 
     def check_console(self) -> None:
         """Check that the console shows the nodes and the queues, and creates a backup."""
@@ -159,7 +163,8 @@ def finish_upgrade(sites: ComposeSites, clients: Clients) -> None:
     until(lambda: sites.read_formats() == {NEWEST_FORMAT}, "both sites use the new format")
     sites.check_console()
     clients.check_guarantees(sites)
-    assert sites.list_logged_faults() == []
+    faults = sites.list_logged_faults()
+    assert not faults, "\n".join(faults)
 
 
 def test_upgrade_with_the_standby_first_and_a_crash(

@@ -890,12 +890,12 @@ def test_pruning_can_be_interrupted_at_every_step(
         remove(name, files)
         if files and files not in deleted:
             deleted.append(files)
-            raise BackupError("killed")
+            raise SystemExit("killed")
 
     monkeypatch.setattr(harness.store, "remove", remove_and_fail)
     for _ in range(100):
         harness.restart()
-        with suppress(BackupError):
+        with suppress(SystemExit):
             harness.archiver.write_round(harness.settings)
             break
         check_retained_times(harness)
