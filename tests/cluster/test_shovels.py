@@ -146,7 +146,7 @@ def test_copy_of_a_stream_continues_after_a_switchover(
     follow(primary, standby)
     wait_for_round(standby)
     copy.source.publish([3, 4])
-    primary.control.send(api.StandbySwitchover(status(primary).epoch))
+    standby.control.send(api.StandbySwitchover(status(standby).epoch))
     until(lambda: status(standby).role == "primary", "the standby is the primary")
     copy.host, destination.port = standby, standby.node("node1").amqp
     copy.pause(False)
