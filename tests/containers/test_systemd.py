@@ -112,7 +112,7 @@ def test_node_only_machines(podman: Podman, image: str) -> None:
 
 
 def test_console_machine(podman: Podman) -> None:
-    create_user, create_database, create_env, copy_nginx, start = documented_steps(
+    create_user, create_database, create_env, copy_nginx, start, list_backups = documented_steps(
         "Install on Debian 12 with systemd"
     )
     machine = boot(podman, "console")
@@ -137,6 +137,8 @@ def test_console_machine(podman: Podman) -> None:
     is_ready = f'SSL_CERT_FILE=/etc/ssl/mqconsole/fullchain.pem python -c "{request}"'
     until_ready(partial(succeeds, machine, is_ready), "the console is ready")
     shell(machine, f"{AS_SERVICE} backup create --no-messages")
+    open_shell, commands = list_backups.split("\n", 1)
+    assert "local-" in shell(machine, f"{open_shell} <<'END'\n{commands}END")
     shell(machine, f"{AS_SERVICE} check --deploy --fail-level WARNING")
     assert "NOAUTH" in shell(machine, "redis-cli ping 2>&1 || true")
 
