@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any, get_type_hints
 
@@ -104,3 +105,9 @@ def test_invalid_field_of_an_entity_is_named(method: str, params: dict[str, Any]
         api.COMMANDS[method].from_params({**params, "console_token": "secret"})
     assert caught.value.code == BAD_PARAMS
     assert "secret" not in caught.value.text
+
+
+def test_deeply_nested_parameters_are_invalid() -> None:
+    definition = json.loads('{"k":' * 300 + "1" + "}" * 300)
+    with pytest.raises(ControlError, match="nested too deeply"):
+        api.SetPolicy(Policy("deep", ".*", definition=definition)).to_params()

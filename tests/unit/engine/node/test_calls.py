@@ -147,10 +147,7 @@ class NewerPing(api.Ping):
     is_deep: Annotated[bool, Since(NEWEST_FORMAT + 1)] = False
 
 
-def test_call_from_a_newer_release_is_refused_only_if_it_uses_something_new(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(api.base, "NEWEST_FORMAT", NEWEST_FORMAT + 1)
+def test_call_from_a_newer_release_is_refused_only_if_it_uses_something_new() -> None:
     assert NewerPing().to_params() == api.Ping().to_params()
     with pytest.raises(
         ControlError, match=f"'ping' needs cluster format {NEWEST_FORMAT + 1}.*Upgrade all nodes"

@@ -20,7 +20,7 @@ from typing import (
 
 from msgspec import Meta, Struct, structs
 
-from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.control.protocol import (
     INTERNAL,
     REQUIRED_FORMAT,
@@ -123,8 +123,12 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
         return cls(**{name: getattr(row, name) for name in cls.__struct_fields__ if hasattr(row, name)})
 
     def to_params(self) -> Params:
-        params = cast(Params, to_builtins(self))
-        if NEWEST_FORMAT > FIRST_FORMAT and (required := get_required_format(self)) > FIRST_FORMAT:
+        """Convert the command to plain JSON. Raises ControlError ``bad_params`` for excessive nesting."""
+        try:
+            params, required = cast(Params, to_builtins(self)), get_required_format(self)
+        except RecursionError:
+            raise bad_params(f"the parameters of {self.method!r} are nested too deeply") from None
+        if required > FIRST_FORMAT:
             params[REQUIRED_FORMAT] = required
         return params
 
