@@ -77,10 +77,10 @@ class Clock:
         patch.setattr(node.scheduler, "now", lambda: node.scheduler.loop.time() + self._skipped_s)
         patch.setattr(node.clients.ack_timeouts, "_now", node.scheduler.now)
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float, step_s: float = STEP_S) -> None:
         node = self._node
-        for _ in range(round(seconds / STEP_S)):
-            self._skipped_s += STEP_S
+        for _ in range(round(seconds / step_s)):
+            self._skipped_s += step_s
             node.scheduler.tick(node.scheduler.now())
             node._turn()
             node.view.refresh()
@@ -107,6 +107,8 @@ def test_the_periodic_work_does_not_grow_with_idle_connections_and_queues(
             clients = (subscribe(broker, name, 600, number) for name in PROTOCOLS for number in numbers)
             await asyncio.gather(*clients, *(declare(broker.node, f"q{number}") for number in numbers))
             await until(lambda: all(replica.leader for replica in broker.node.queues.replicas.values()))
+            # Raft takes a long step for a pause, and would postpone each new leader's quorum check in every one.
+            clock.advance(2, step_s=0.05)
             clock.advance(35)  # The first snapshots are taken.
             costs.append(count_instructions(partial(clock.advance, 20)))
         # The cheapest scan of one kind of object in every refresh would take 5 instructions each time.
