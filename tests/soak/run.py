@@ -19,6 +19,7 @@ from typing import Any, Final
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.features.demo import shop
 from tests.bench import builds
 from tests.bench.processes import descendants
 from tests.bench.rawclient import RawClient
@@ -38,6 +39,7 @@ FAULTS: Final = (
 KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
 """A restart hides a leak, so all other processes must live for the entire run."""
 HISTORY_RETENTION_MS: Final = 60_000
+BACKLOG_TTL_MS: Final = 300_000
 VERIFIED_QUEUE: Final = "soak.verified"
 SEGMENT_FILE_PATTERN: Final = re.compile(r"/log/\d+\.")
 SOURCE: Final = builds.SOURCES[COMPILED]
@@ -111,10 +113,19 @@ class Soak:
         self.standby.control.send(api.StandbyFollow(control.send(api.StandbyInvite())["invitation"]))
         self._manage("archive", "on", "--keep-days", "1", "--base-hours", "1")
         self._manage("demo", "start")
+        self._limit_stored_messages()
+
+    def _limit_stored_messages(self) -> None:
+        """Limit the history and the demo's backlogs, whose own limits take days to reach, to a few minutes."""
+        call, history = self.stack.cluster.control.call, {"retention-ms": HISTORY_RETENTION_MS}
         policy = {"name": "soak", "pattern": ".*", "apply_to": "queues", "priority": -1}
-        for vhost in ("/", "demo"):
-            definition = {"retention-ms": HISTORY_RETENTION_MS}
-            control.call("set_policy", {**policy, "vhost": vhost, "definition": definition})
+        for vhost in ("/", shop.VHOST):
+            call("set_policy", {**policy, "vhost": vhost, "definition": history})
+        policy["vhost"] = shop.VHOST
+        call("set_operator_policy", {**policy, "definition": {"message-ttl": BACKLOG_TTL_MS}})
+        # Only one policy applies to a queue, and this one has its own.
+        policy |= {"name": "soak-shipping", "pattern": f"^{shop.SHIPPING}$", "priority": 1}
+        call("set_policy", {**policy, "definition": shop.SHIPPING_POLICY | history})
 
     def _manage(self, *arguments: str) -> str:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}

@@ -21,6 +21,7 @@ from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.files import raise_open_file_limit
 from brokers.embedded.engine.json_log import create_formatter
+from brokers.embedded.engine.node.heap import RECLAIM_INTERVAL_S, HeapReclaimer
 from brokers.embedded.engine.node_process import Node
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.errors import StorageError
@@ -74,6 +75,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
     except (StorageError, OSError, ConfigError) as error:
         print(f"{me.name} cannot start: {error}", file=sys.stderr)
         return 2
+    node.scheduler.periodic_work.append((HeapReclaimer().reclaim, RECLAIM_INTERVAL_S))
     maintenance: asyncio.Task[None] | None = None
     try:
         maintenance = loop.create_task(node.api.run())

@@ -8,13 +8,13 @@ Clients that only consume, acknowledge or delete are not blocked, so they can cl
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import logging
 import os
 from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.node.cluster.peers import REPLY
+from brokers.embedded.engine.node.heap import trim_heap
 from brokers.embedded.engine.node.resource_limits import DISK_FREE_LIMIT_SEGMENTS, ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
@@ -187,7 +187,7 @@ class Alarms:
             # Closed connections leave reference cycles, and a node without traffic never collects them.
             self._next_gc_at = self._scheduler.running_time() + COLLECT_INTERVAL_S
             gc.collect()
-        _trim_heap()
+        trim_heap()
         return min(memory, resident_bytes())
 
     def _allocate_disk_headroom(self) -> None:
@@ -222,11 +222,3 @@ class Alarms:
             if self._scheduler.running_time() - self._lease_valid_at >= NO_LEASE_ALARM_AFTER_S
             else ""
         )
-
-
-def _trim_heap() -> None:
-    """Return freed memory to the operating system, so that the resident size reflects actual use."""
-    try:
-        ctypes.CDLL("libc.so.6").malloc_trim(0)
-    except (OSError, AttributeError):
-        _log.debug("malloc_trim is not available in this C library")

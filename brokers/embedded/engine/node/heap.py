@@ -1,0 +1,44 @@
+"""Returns the memory that a node no longer uses to the operating system."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import sys
+from typing import Final
+
+RECLAIM_INTERVAL_S: Final = 60.0
+MIN_GROWTH_BLOCKS: Final = 5_000
+MAX_HEAP_BLOCKS: Final = 750_000
+"""A collection blocks the event loop in proportion to the heap. An idle node has about 250,000 blocks."""
+
+_malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
+
+
+def trim_heap() -> None:
+    """Release the C library's free pages, so that the resident size reflects actual use."""
+    if _malloc_trim is not None:  # Only glibc has this function.
+        _malloc_trim(0)
+
+
+class HeapReclaimer:
+    """Frees the garbage of a small node, such as the reference cycles that closed connections leave.
+
+    The interpreter collects after a number of allocations, which a lightly loaded node takes an hour to reach, and
+    weeks for the oldest generation. The garbage would meanwhile look like a leak. A large heap is left to the
+    interpreter and the memory alarm, because collecting it would delay all clients.
+    """
+
+    def __init__(self) -> None:
+        self._fewest_blocks = sys.getallocatedblocks()
+        """The size of the smallest heap that was seen since the last collection."""
+
+    async def reclaim(self) -> None:
+        blocks = sys.getallocatedblocks()
+        if blocks > MAX_HEAP_BLOCKS:
+            return
+        if blocks - self._fewest_blocks >= MIN_GROWTH_BLOCKS:
+            gc.collect()
+            self._fewest_blocks = sys.getallocatedblocks()
+        self._fewest_blocks = min(self._fewest_blocks, blocks)
+        trim_heap()
