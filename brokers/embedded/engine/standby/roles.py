@@ -357,11 +357,13 @@ class SiteApi(SiteComponent):
             return progress, age_s
         progress = ReplicationProgress() if follower is None else follower.progress
         progress = add_site_state(progress, site, self._alarms.blocked)
+        if not site.synced_at:  # A promotion can use the first round only once it is committed.
+            return progress, None
         if follower is not None and follower.synced_at is not None:
             return progress, now - follower.synced_at
         # This site's clock follows the primary's only within a tolerance.
         age_ms, error_ms = self._clock.now() - site.synced_at, 2 * CLOCK_TOLERANCE_MS
-        return progress, (max(0, age_ms) + error_ms) / 1000 if site.synced_at and age_ms > -error_ms else None
+        return progress, (max(0, age_ms) + error_ms) / 1000 if age_ms > -error_ms else None
 
     def _promotion_wait_s(self) -> float | None:
         return self._guard.promotion_wait_s(None if self._guard.contact is None else self._guard.contact[0])
