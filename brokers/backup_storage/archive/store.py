@@ -237,9 +237,8 @@ class ArchiveStore(Store):
 
 def _walk_local(root: str, prefix: str) -> Iterator[tuple[str, int]]:
     try:
-        names = sorted(
-            os.listdir(root + prefix)
-        )  # An open iterator would keep the volume from being unmounted.
+        # An open iterator would keep the volume from being unmounted.
+        names = sorted(os.listdir(root + prefix))
     except FileNotFoundError:
         return
     for name in names:

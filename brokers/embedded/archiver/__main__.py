@@ -14,7 +14,7 @@ from brokers.backup_storage.archive.store import NodeDisk
 from brokers.embedded.archiver.service import ArchiverService
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.json_log import create_formatter
-from brokers.embedded.engine.node.resource_limits import DISK_FREE_LIMIT_SEGMENTS, ResourceLimits
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.catalog import LogSettings
 
@@ -22,8 +22,7 @@ from brokers.embedded.engine.storage.catalog import LogSettings
 def read_node_disk(home: Path) -> NodeDisk:
     """Compute the limit of the disk alarm as the nodes do. A console without nodes may share a disk with some."""
     nodes = max(1, len(ClusterConfig.load(home).local_nodes))
-    default_bytes = DISK_FREE_LIMIT_SEGMENTS * LogSettings().fit_to_disk(home).segment_bytes * nodes
-    limits = ResourceLimits.from_environment(nodes, default_bytes)
+    limits = ResourceLimits.from_environment(nodes, LogSettings().fit_to_disk(home).segment_bytes)
     return NodeDisk(home, limits.disk_free_bytes)
 
 

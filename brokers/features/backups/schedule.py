@@ -79,10 +79,11 @@ def recovery_point(cluster: Cluster) -> datetime | None:
 
 
 def _was_advanced_by_wrong_clock(backup_schedule: BackupSchedule, now: datetime) -> bool:
+    if backup_schedule.due <= now + timedelta(minutes=backup_schedule.every):
+        return False
     started = backup_schedule.cluster.operations.filter(kind=BackUp.name, params__scheduled=True)
     last = started.order_by("pk").last()
-    is_far_ahead = backup_schedule.due > now + timedelta(minutes=backup_schedule.every)
-    return is_far_ahead and last is not None and last.created > latest_plausible_time()
+    return last is not None and last.created > latest_plausible_time()
 
 
 def _start_due_backup(backup_schedule: BackupSchedule, now: datetime) -> None:

@@ -296,10 +296,10 @@ def test_child_processes_do_not_repeat_the_warnings(tmp_path: Path) -> None:
 
 def test_the_nodes_of_a_machine_share_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value, expected in (
-        ("MQ_TOTAL_MEMORY", "3000", (400, 7)),
-        ("MQ_MEMORY_HIGH_WATERMARK", "0.5", (500, 7)),
-        ("MQ_MACHINE_MEMORY_LIMIT", "900", (300, 7)),
-        ("MQ_MEMORY_LIMIT", "50", (50, 7)),
+        ("MQ_TOTAL_MEMORY", "3000", (400, 84)),
+        ("MQ_MEMORY_HIGH_WATERMARK", "0.5", (500, 84)),
+        ("MQ_MACHINE_MEMORY_LIMIT", "900", (300, 84)),
+        ("MQ_MEMORY_LIMIT", "50", (50, 84)),
         ("MQ_DISK_FREE_RATIO", "1.5", (50, 4500)),
         ("MQ_DISK_FREE_LIMIT", "9", (50, 9)),
     ):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.node.cluster.peers import REPLY
 from brokers.embedded.engine.node.heap import trim_heap
-from brokers.embedded.engine.node.resource_limits import DISK_FREE_LIMIT_SEGMENTS, ResourceLimits
+from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 
@@ -76,8 +76,7 @@ class Alarms:
         nodes = sum(1 for other in self._local.config.nodes if other.host == self._local.me.host)
         self._nodes_per_disk = nodes
         """The number of replicas of one message that may be written to the same disk."""
-        segment = self._replication.log.segment_bytes
-        limits = ResourceLimits.from_environment(nodes, DISK_FREE_LIMIT_SEGMENTS * segment * nodes)
+        limits = ResourceLimits.from_environment(nodes, self._replication.log.segment_bytes)
         self.memory_limit, self.disk_limit = queues.memory.limit_bytes, limits.disk_free_bytes
         self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
         self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)

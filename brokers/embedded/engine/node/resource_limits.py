@@ -45,13 +45,14 @@ class ResourceLimits:
     """The memory above ``memory_bytes`` that one restricted virtual host may cause without an alarm."""
 
     @classmethod
-    def from_environment(cls, local_nodes: int, default_disk_free_bytes: int) -> ResourceLimits:
+    def from_environment(cls, local_nodes: int, segment_bytes: int) -> ResourceLimits:
         """Read the limits from the environment. Absolute ones override relative ones. May raise ``ConfigError``."""
         total = env.MQ_TOTAL_MEMORY or available_memory()
         watermark = _or_default(env.MQ_MEMORY_HIGH_WATERMARK, _default_watermark(total))
         machine_limit = _or_default(env.MQ_MACHINE_MEMORY_LIMIT, int(total * watermark))
         disk_ratio = env.MQ_DISK_FREE_RATIO
-        disk_limit = default_disk_free_bytes if disk_ratio is None else int(total * disk_ratio)
+        default_disk_limit = DISK_FREE_LIMIT_SEGMENTS * segment_bytes * local_nodes
+        disk_limit = default_disk_limit if disk_ratio is None else int(total * disk_ratio)
         limit = _or_default(env.MQ_MEMORY_LIMIT, machine_limit // local_nodes)
         spare = (total - env.MQ_RESERVED_MEMORY) // local_nodes - limit
         return cls(limit, _or_default(env.MQ_DISK_FREE_LIMIT, disk_limit), max(0, min(limit, spare) // 2))
