@@ -25,9 +25,9 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions
 from brokers.embedded.engine.core.amqp.errors import AmqpError
-from brokers.embedded.engine.core.links.definitions import parse_link, parse_shovel, parse_uris
+from brokers.embedded.engine.core.links.definitions import parse_link
 from brokers.embedded.engine.core.metadata import passwords
-from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, SHOVEL, default_vhost
+from brokers.embedded.engine.core.metadata.parameters import COMPONENTS
 from brokers.embedded.engine.core.metadata.policies import check_limits, check_policy
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
 from brokers.embedded.engine.core.routing.patterns import check_pattern
@@ -171,26 +171,14 @@ class EmbeddedContent(ControlCalls, Content):
 
 
 def _describe_unchecked_access(item: Item) -> str:
-    """Return why a shovel could use a virtual host that its author cannot, or an empty string.
-
-    If a URI has a host, RabbitMQ checks its password instead of the author's access. With the protocol ``local``,
-    this broker ignores both the host and the password, and a shovel without an owner may use any virtual host.
-    """
-    if not item.is_link or item["component"] != SHOVEL or item["owner"]:
+    """Return why a shovel could use a virtual host that its author cannot, or an empty string."""
+    if (vhost := item.unchecked_vhost) is None:
         return ""
-    try:
-        shovel = parse_shovel(item["value"])
-    except ValueError:
-        return ""  # The broker rejects it.
-    ends = ((shovel.src_protocol, shovel.src_uri), (shovel.dest_protocol, shovel.dest_uri))
-    for uri in (uri for protocol, uris in ends if protocol == "local" for uri in parse_uris(uris)):
-        if uri.host and (vhost := uri.vhost or default_vhost(SHOVEL, item["vhost"])) != item["vhost"]:
-            text = _(
-                "it would use virtual host %s without a password; if that is intended, remove the host from its "
-                "URI with the protocol local"
-            )
-            return text % vhost
-    return ""
+    text = _(
+        "it would use virtual host %s without a password; if that is intended, remove the host from its "
+        "URI with the protocol local"
+    )
+    return text % vhost
 
 
 def _rejection(item: Item) -> str:

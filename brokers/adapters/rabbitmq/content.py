@@ -23,7 +23,14 @@ from brokers.adapters.compat.definitions import (
     with_omitted_fields,
 )
 from brokers.adapters.compat.releases import parse_release
-from brokers.adapters.definition_items import Item, Omission, Row, definitions_of
+from brokers.adapters.definition_items import (
+    Item,
+    Omission,
+    Row,
+    definitions_of,
+    is_own_cluster_id,
+    is_own_export,
+)
 from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.content import (
@@ -118,7 +125,12 @@ class RabbitMQContent(Content):
         # A queue without a type is a classic queue here, but would become a quorum queue elsewhere.
         sections["queues"] = [with_default_type(row, "classic") for row in sections["queues"]]
         sections["parameters"] = [self._export_parameter(row) for row in sections["parameters"]]
-        return str(ids.get("internal_cluster_id", "")), sections
+        cluster_id = str(ids.get("internal_cluster_id", ""))
+        # A restore trusts the links in a backup that has an ID of mqconsole.
+        is_forged = is_own_cluster_id(cluster_id) and not is_own_export(
+            {**document, "parameters": sections["parameters"]}
+        )
+        return "" if is_forged else cluster_id, sections
 
     def _export_parameter(self, row: Row) -> Row:
         """Return a paused link with its original definition, and any other parameter unchanged."""

@@ -14,9 +14,10 @@ from functools import cached_property
 from typing import Any, Final
 
 from brokers.embedded.engine.control.definition_rows import PolicyRow
+from brokers.embedded.engine.core.links.definitions import parse_shovel, parse_uris
 from brokers.embedded.engine.core.links.uri import mask_value
 from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
-from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM
+from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM, default_vhost
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.environment import env
@@ -260,6 +261,24 @@ class Item:
     def is_link(self) -> bool:
         """True for a shovel or a federation upstream."""
         return self.section == "parameters" and self["component"] in (SHOVEL, UPSTREAM)
+
+    @property
+    def unchecked_vhost(self) -> str | None:
+        """A virtual host that a shovel from RabbitMQ would use here, although its author may have no access.
+
+        If a URI has a host, RabbitMQ checks its password instead of the author's access. With the protocol
+        ``local``, this broker ignores both, and a shovel without an owner may use any virtual host.
+        """
+        if not self.is_link or self["component"] != SHOVEL or self["owner"]:
+            return None
+        try:
+            shovel = parse_shovel(self["value"])
+        except ValueError:
+            return None  # The broker rejects it.
+        ends = ((shovel.src_protocol, shovel.src_uri), (shovel.dest_protocol, shovel.dest_uri))
+        uris = (uri for protocol, uris in ends if protocol == "local" for uri in parse_uris(uris))
+        vhosts = (uri.vhost or default_vhost(SHOVEL, self["vhost"]) for uri in uris if uri.host)
+        return next((vhost for vhost in vhosts if vhost != self["vhost"]), None)
 
     @property
     def policy(self) -> PolicyRow | None:

@@ -42,10 +42,16 @@ def is_own_cluster_id(cluster_id: object) -> bool:
 
 def is_own_export(document: Mapping[str, Any]) -> bool:
     """Return whether mqconsole has exported ``document``. Only the cluster ID shows that for release 0.9.0."""
-    rows = document[GLOBAL_PARAMETERS] if is_section(document.get(GLOBAL_PARAMETERS)) else ()
-    return document.get("product_name") == PRODUCT_NAME or any(
-        row.get("name") == CLUSTER_ID and is_own_cluster_id(row.get("value")) for row in rows
+    if document.get("product_name") == PRODUCT_NAME:
+        return True
+    names = (GLOBAL_PARAMETERS, "parameters")
+    sections = {name: document[name] for name in names if is_section(document.get(name))}
+    has_own_id = any(
+        item["name"] == CLUSTER_ID and is_own_cluster_id(item["value"])
+        for item in items_of(sections, GLOBAL_PARAMETERS)
     )
+    # Any policymaker can set RabbitMQ's cluster ID, so the ID must not exempt a shovel from its check.
+    return has_own_id and not any(item.unchecked_vhost for item in items_of(sections, "parameters"))
 
 
 def match_session(item: Item) -> re.Match[str] | None:

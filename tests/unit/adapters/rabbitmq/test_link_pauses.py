@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import pytest
 
+from brokers.adapters.definition_items import is_own_cluster_id, is_own_export
 from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
@@ -26,13 +27,14 @@ VALUE: Final = {
     "dest-queue": "b",
 }
 PAUSED: Final = dict(PAUSES.as_paused(KEY, VALUE))
+FORGED_ID: Final = {"name": "internal_cluster_id", "value": "0123abcd"}
 
 
 def serve(value: object, nested: str = "") -> tuple[RabbitMQCluster, FakeManagementApi]:
     """Return a cluster with one shovel. The JSON text ``nested`` replaces the string "NESTED" in its value."""
     row = {**KEY._asdict(), "value": value}
     answers = {
-        "definitions": {"parameters": [row]},
+        "definitions": {"parameters": [row], "global_parameters": [FORGED_ID]},
         "parameters/shovel": [row],
         "parameters/shovel/tenant/s": row,
         "shovels": [],
@@ -135,3 +137,12 @@ def test_no_stored_uri_breaks_the_reads_of_a_cluster(uri: object, depth: int) ->
 def test_brackets_in_strings_do_not_count_as_nesting() -> None:
     value = VALUE | {"src-queue": '\\"[{' * MAX_JSON_DEPTH + "\\", "dest-queue": "[" * MAX_JSON_DEPTH}
     assert serve(value)[0].shovels().find(KEY) == value
+
+
+def test_a_forged_cluster_id_does_not_exempt_a_local_shovel_from_its_check() -> None:
+    value = VALUE | {"src-protocol": "local", "src-uri": "amqp://any:wrong@nowhere/payroll"}
+    for stored in (value, PAUSES.as_paused(KEY, value)):
+        assert not is_own_cluster_id(serve(stored)[0].content().definitions()[0])
+    document = {"parameters": [{**KEY._asdict(), "value": value}], "global_parameters": [FORGED_ID]}
+    assert not is_own_export(document)
+    assert is_own_export(document | {"product_name": "mqconsole"})
