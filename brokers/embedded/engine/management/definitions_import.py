@@ -27,7 +27,7 @@ from brokers.embedded.engine.control.gate_rows import EXPORTED_PAUSE_FIELD
 from brokers.embedded.engine.control.protocol import ControlError, as_bad_params, bad_params, validate
 from brokers.embedded.engine.control.rabbitmq_sessions import SessionConverter, is_own_export, is_superseded
 from brokers.embedded.engine.control.rows import Row
-from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, UPSTREAM
+from brokers.embedded.engine.core.metadata.parameters import COMPONENTS, UPSTREAM, Parameter
 from brokers.embedded.engine.core.metadata.passwords import has_wrong_length, stored_hash
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
@@ -48,6 +48,10 @@ _RUNNING_LINKS: Final = (
     "new shovels and federation upstreams start at once: {}. If the broker that exported them still runs, import "
     "with MQ_IMPORTED_LINKS=paused"
 )
+_UNCHECKED_LINKS: Final = (
+    "these shovels are imported paused, because they would use another virtual host without the password that "
+    "RabbitMQ checks: {}. Start one with 'mqconsole ctl resume_link' only if its author may use that virtual host"
+)
 _SKIPPED_NAME: Final = (
     "the cluster name {} is not imported, because two brokers with one name share their federation queues"
 )
@@ -65,19 +69,23 @@ MethodCall = tuple[str, Row]
 class _Takeover:
     """Adapts the items that would do harm if they were imported as another broker has exported them."""
 
-    def __init__(self, state: MetadataState, definitions: Definitions, *, converts_sessions: bool) -> None:
+    def __init__(self, state: MetadataState, definitions: Definitions, *, is_from_rabbitmq: bool) -> None:
         self._state = state
         self._sessions = SessionConverter(
-            definitions, lambda queue: not converts_sessions or has_topology(state, queue)
+            definitions, lambda queue: not is_from_rabbitmq or has_topology(state, queue)
         )
         self._is_export = any(field in definitions for field in EXPORT_FIELDS)
+        self._checks_links = self._is_export and is_from_rabbitmq
         self._pauses_links = self._is_export and env.MQ_IMPORTED_LINKS == "paused"
         self._labels: defaultdict[str, list[str]] = defaultdict(list)
         """The items that each notice is about."""
 
     def adapt(self, item: Item) -> Item | None:
         """Return the item to import in place of ``item``, or None to skip it."""
-        if item.is_link and self._is_export and item["paused"] is None and not self._has_link(item):
+        if self._checks_links and item["paused"] is None and self._gains_access(item):
+            self._labels[_UNCHECKED_LINKS].append(item.label)
+            return Item(item.section, {**item.row, "paused": True})
+        if item.is_link and self._is_export and item["paused"] is None and self._find_link(item) is None:
             self._labels[_PAUSED_LINKS if self._pauses_links else _RUNNING_LINKS].append(item.label)
             return Item(item.section, {**item.row, "paused": True}) if self._pauses_links else item
         is_name = item.section == GLOBAL_PARAMETERS and item["name"] == "cluster_name"
@@ -90,9 +98,16 @@ class _Takeover:
             self._labels[_CONVERTED_SESSIONS].append(item.label)
         return None if converted is None or is_superseded(self._state, converted) else converted
 
-    def _has_link(self, item: Item) -> bool:
+    def _gains_access(self, item: Item) -> bool:
+        if item.unchecked_vhost is None:
+            return False
+        # A shovel that an operator has resumed must keep running when the same file is imported at the next start.
+        link = self._find_link(item)
+        return link is None or link.value != item["value"]
+
+    def _find_link(self, item: Item) -> Parameter | None:
         vhost = self._state.vhosts.get(str(item["vhost"]))
-        return vhost is not None and (item["component"], str(item["name"])) in vhost.parameters
+        return None if vhost is None else vhost.parameters.get((item["component"], str(item["name"])))
 
     def _would_rename_federation_queues(self, cluster_name: object) -> bool:
         has_upstream = any(parameter.component == UPSTREAM for parameter in self._state.parameters())
@@ -133,7 +148,7 @@ async def import_definitions(
     for section in SECTIONS:
         if not is_section(definitions.get(section, [])):
             raise bad_params(f"definitions: {section!r} must be a list of objects")
-    takeover = _Takeover(state, definitions, converts_sessions=overwrite and not is_own_export(definitions))
+    takeover = _Takeover(state, definitions, is_from_rabbitmq=overwrite and not is_own_export(definitions))
     for section in SECTIONS:
         rows = definitions.get(section, [])
         is_topology = section in TOPOLOGY_SECTIONS

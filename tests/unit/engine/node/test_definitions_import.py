@@ -96,6 +96,35 @@ def test_exported_links_wait_and_the_cluster_keeps_its_name(
     run(scenario)
 
 
+@pytest.mark.parametrize("product", ["RabbitMQ", "mqconsole"])
+def test_a_local_shovel_of_rabbitmq_gains_no_virtual_host_until_it_is_resumed(
+    run: Run, monkeypatch: pytest.MonkeyPatch, product: str
+) -> None:
+    monkeypatch.setenv("MQ_IMPORTED_LINKS", "running")
+
+    async def import_shovel(broker: Broker, queue: str) -> bool:
+        value = {"src-protocol": "local", "src-uri": "amqp://any:wrong@nowhere/payroll", "src-queue": queue}
+        value |= {"dest-uri": "amqp://", "dest-queue": "copy"}
+        document = {
+            "rabbit_version": "4.2.5",
+            "product_name": product,
+            "global_parameters": [{"name": "internal_cluster_id", "value": "forged"}],
+            "vhosts": [{"name": "payroll"}],
+            "parameters": [{"vhost": "/", "component": "shovel", "name": "s", "value": value}],
+        }
+        await broker.call("import_definitions", definitions=document, overwrite=True)
+        [link] = broker.node.metadata.state.parameters()
+        return link.is_paused
+
+    async def scenario(broker: Broker) -> None:
+        assert await import_shovel(broker, "a") is (product == "RabbitMQ")
+        await broker.call("pause_link", component="shovel", name="s", on=False)
+        assert not await import_shovel(broker, "a")
+        assert await import_shovel(broker, "b") is (product == "RabbitMQ")
+
+    run(scenario)
+
+
 def test_a_resumed_link_survives_the_next_import(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         await broker.call("import_definitions", definitions=EXPORT, overwrite=True)
