@@ -520,6 +520,12 @@ def test_restricted_cookie_does_not_open_a_node(
         ),
         ("advanced.config", "[{kernel, [{inet_dist_use_interface, {0,0,0,0,0,0,0,1}}]}].", True),
         ("advanced.config", "[{kernel, [{inet_dist_use_interface, {0,0,0,0}}]}].", False),
+        ("advanced.config", "[{kernel, [{inet_dist_use_interface, loopback}]}].", True),
+        ("advanced.config", "[{kernel, [{inet_dist_use_interface, any}]}].", False),
+        ("rabbitmq.conf", "distribution.listener.interface = FD00::1", True),
+        ("rabbitmq.conf", "distribution.listener.interface = 0.0.0.0", False),
+        ("rabbitmq-env.conf", 'SERVER_ERL_ARGS="-kernel inet_dist_use_interface {$ADDRESS}"', True),
+        ("rabbitmq-env.conf", "ERL_EPMD_ADDRESS=`hostname -i`", True),
     ],
 )
 def test_restrictions_of_the_cookie_are_found_in_other_files(

@@ -34,9 +34,10 @@ _ERLANG_VARIABLES: Final = (
 )
 _RESTRICTION: Final = re.compile(
     r"-proto_dist\s+\S*tls"
-    # An address of only zeros, such as {0,0,0,0} or ::, means all interfaces.
-    r"|(?:inet_dist_use_interface|distribution\.listener\.interface)(?=[\W0]*(?:[1-9]|f[\da-f]{3}:))"
-    r"|ERL_EPMD_ADDRESS(?==[\"']?[0.:]*[1-9a-z$])"
+    # Every value counts, also a name or a shell variable, except for all interfaces: {0,0,0,0}, 0.0.0.0, :: or any.
+    r"|(?:inet_dist_use_interface|distribution\.listener\.interface)"
+    r"(?![\s\\\"']*(?:[{(][0\s,'\\]+[})]|(?:[0.:]+|any)(?![\w.:$])))"
+    r"|ERL_EPMD_ADDRESS(?==[\"']?[0.:]*[^0.:\s\"'])"
 )
 
 
