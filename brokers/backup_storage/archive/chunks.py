@@ -12,7 +12,7 @@ import zstandard
 from brokers.adapters.entries import Entry, decode_entries
 from brokers.backup_storage.archive.manifest import Frame, Round
 from brokers.backup_storage.archive.store import ArchiveStore
-from brokers.backup_storage.errors import BackupError
+from brokers.backup_storage.errors import BackupError, StoreUnavailable
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import decompress
 
@@ -78,7 +78,7 @@ def _decode_frame(raw: bytes, frame: Frame, description: str) -> Iterator[Entry]
 
 
 def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -> tuple[Round, ...]:
-    """Merge the log entry files of several archiving rounds into one, if their total size is small.
+    """Merge the log entry files of several archiving rounds into one, if they are small and readable.
 
     Return the rounds with their new file locations. The caller deletes the original files.
     """
@@ -95,7 +95,13 @@ def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -
         offset = round_.frames[0].offset
         frames = tuple(replace(frame, offset=frame.offset - offset + len(data)) for frame in round_.frames)
         moved[round_.number] = replace(round_, chunk=path, frames=frames)
-        data += store.read_range(archive, round_.chunk, offset, chunk_size)
+        try:
+            data += store.read_range(archive, round_.chunk, offset, chunk_size)
+        except StoreUnavailable:
+            raise
+        except BackupError:
+            # Every later round would fail here too, and restart the integrity scan before it finds the damage.
+            return rounds
     store.write(archive, path, bytes(data))
     return tuple(moved.get(round_.number, round_) for round_ in rounds)
 

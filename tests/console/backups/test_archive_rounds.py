@@ -583,6 +583,25 @@ def test_small_chunks_are_merged(
     harness.check()
 
 
+def test_a_chunk_that_is_lost_before_its_merge_becomes_a_gap(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    queue = harness.logs.declare("orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(scan.IntegrityScan, "check", lambda _scan: None)  # It is busy with older files.
+        for body in (b"1", b"2"):
+            queue.publish(body)
+            harness.round()
+        (tmp_path / "store" / ARCHIVE_NAME / chunks.chunk_path(2)).unlink()
+        queue.publish(b"3")
+        assert harness.round().segment == 2
+    for _ in range(4):
+        head = harness.round()
+    assert "damage" in {gap.reason for gap in head.gaps}
+    harness.check([harness.clock.now])
+
+
 def test_base_started_during_pruning_is_kept(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
