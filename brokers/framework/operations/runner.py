@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from django.db import IntegrityError, transaction
 from django.db.models import Q
@@ -41,6 +41,12 @@ class AlreadyInProgress(RequestRejected):
 
     operation: Operation | None = None
     """The operation that is in progress, if it is known."""
+
+    @classmethod
+    def from_operation(cls, operation: Operation | None) -> Self:
+        error = cls(_("The same operation is already in progress; see Operations. Nothing was changed."))
+        error.operation = operation
+        return error
 
 
 class IdempotencyKeyReused(RequestRejected):
@@ -86,13 +92,10 @@ def confirm(
                 request=request,
             )
     except IntegrityError:
-        error = AlreadyInProgress(
-            _("The same operation is already in progress; see Operations. Nothing was changed.")
-        )
-        error.operation = Operation.objects.filter(
+        existing = Operation.objects.filter(
             cluster=cluster, kind=kind.name, target=target, state__in=Operation.OPEN_STATES
         ).first()
-        raise error from None
+        raise AlreadyInProgress.from_operation(existing) from None
 
 
 def plan_and_confirm(

@@ -11,6 +11,7 @@ from brokers.backup_storage.selection import build_selection
 from brokers.features.backups.operations.backup import Recovery
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.renaming import parse_rule
+from brokers.framework.operations.runner import AlreadyInProgress
 from brokers.management.common import (
     ClusterCommand,
     add_backup_selection_options,
@@ -22,7 +23,7 @@ from brokers.management.common import (
     store_location,
 )
 from brokers.management.options import add_parameter_options
-from brokers.models import Archive, Cluster
+from brokers.models import Archive, Cluster, Operation
 
 
 class Command(ClusterCommand):
@@ -71,6 +72,8 @@ class Command(ClusterCommand):
         params = parameters_from_options(kind, options, backup=backup_name or "recovered")
         if options["archive"] is not None:
             store, is_url, archive = options["archive"].rstrip("/").rpartition("/")
+            if not options["dry_run"]:
+                _check_no_open_restore(cluster, archive, options["at"])
             if not is_url:
                 store = Archive.objects.filter(name=archive).values_list("store", flat=True).first() or ""
             source = {
@@ -92,3 +95,15 @@ class Command(ClusterCommand):
         operation = self.confirm_or_preview(kind, cluster, params, options)
         if operation is not None:
             run_and_report(self, operation, options["json"])
+
+
+def _check_no_open_restore(cluster: Cluster, archive: str, at: float) -> None:
+    """Raise ``AlreadyInProgress`` if a restore of this point in time is unfinished.
+
+    Each recovery creates a backup with a new name, so the two restores would not have the same target.
+    """
+    recoveries = cluster.operations.filter(kind=Recovery.name, params__archive=archive)
+    for restore in cluster.operations.filter(kind=Restore.name, state__in=Operation.OPEN_STATES):
+        recovery = recoveries.filter(params__name=restore.params["backup"]).first()
+        if recovery is not None and recovery.params["at"] == at:
+            raise AlreadyInProgress.from_operation(restore)

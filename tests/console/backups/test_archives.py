@@ -429,6 +429,24 @@ def test_restore_finds_an_archive_in_its_own_store_by_name(
     assert Backup.objects.get().messages == 3
 
 
+def test_restore_from_an_archive_is_refused_while_an_earlier_one_is_paused(
+    row: Cluster, logs: FakeLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive_row = create_archive(row)
+    assert archive_row.complete is not None
+    command = "restore", "--archive", archive_row.name, "--at", archive_row.complete.isoformat()
+    monkeypatch.setattr(ClusterCommand, "confirm_or_preview", lambda *arguments: None)
+    call_command(*command)
+    paused = row.operations.create(
+        kind="restore", params={"backup": Backup.objects.get().name}, state=Operation.State.PAUSED
+    )
+    with pytest.raises(CommandError, match=f"already in progress.*\n.*--resume {paused.pk}"):
+        call_command(*command)
+    assert Backup.objects.count() == 1
+    worker.cancel(paused)
+    call_command(*command)
+
+
 def test_damage_is_reported_in_the_status_and_as_a_metric(row: Cluster, logs: FakeLogs) -> None:
     archive_row = create_archive(row)
     assert backups.backup_metrics(row, time.time())["backups_damaged"] == 0
