@@ -49,7 +49,7 @@ def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
     warnings = list(configuration.warnings)
     errors = configuration.errors or list(dict.fromkeys(_check_variables(home, warnings.append)))
     write(f"Files: {', '.join(map(str, configuration.files)) or 'none'}\n")
-    rows = [("Setting", "Value", "Source"), *_describe_settings(configuration, files)]
+    rows = [("Setting", "Value", "Source"), *_describe_settings(configuration, files, home)]
     name_width, value_width = (max(len(row[column]) for row in rows) for column in (0, 1))
     for name, value, source in rows:
         write(f"{name:{name_width}}  {value:{value_width}}  {source}")
@@ -62,7 +62,7 @@ def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
 
 
 def _describe_settings(
-    configuration: rabbitmq_conf.Configuration, files: Mapping[str, Path]
+    configuration: rabbitmq_conf.Configuration, files: Mapping[str, Path], home: Path
 ) -> Iterator[tuple[str, str, str]]:
     """Yield the variables that are set, and the defaults of those that rabbitmq.conf can set."""
     sources = {name: f"{name}_FILE ({path})" for name, path in files.items()}
@@ -75,8 +75,19 @@ def _describe_settings(
             # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password or a token.
             shown = _URL_QUERY.sub(f"?{MASK}", _URL_PASSWORD.sub(rf"\1{MASK}", value))
             yield name, MASK if variable.is_secret else shown, sources.get(name, "environment")
+        elif name == "MQ_AMQP_PORT" and (port := _stored_amqp_port(home)):
+            yield name, str(port), str(ClusterConfig.path(home))
         elif name in configurable and variable.default_text:
             yield name, variable.default_text, "default"
+
+
+def _stored_amqp_port(home: Path) -> int | None:
+    """Return the AMQP port of this machine's first node, or None without a readable cluster.json."""
+    try:
+        nodes = ClusterConfig.load(home).local_nodes
+    except ConfigError:
+        return None
+    return nodes[0].amqp if nodes else None
 
 
 def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from brokers.embedded.engine import rabbitmq_conf
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.rabbitmq_conf import Configuration
 from brokers.embedded.supervisor.logs import LogFile
@@ -326,6 +327,13 @@ def test_config_check_shows_sources_and_masks_secrets(tmp_path: Path, command: t
     assert "MQ_DEFAULT_PASSWORD ******** default_pass (RABBITMQ_DEFAULT_PASS)" in lines
     assert {"MQ_CHANNEL_MAX 9 environment", "MQ_AMQP_PORT 5672 default"} <= set(lines)
     assert sum(line.startswith("warning: unknown") for line in lines) == 1
+
+
+@pytest.mark.integration
+def test_config_check_shows_the_stored_amqp_port(tmp_path: Path) -> None:
+    ClusterConfig.ensure(tmp_path, 1, 7740)
+    result = run_cli(tmp_path, "config", "check")
+    assert re.search(r"^MQ_AMQP_PORT +7740 +\S+/cluster\.json$", result.stdout, re.MULTILINE), result.stdout
 
 
 @pytest.mark.integration
