@@ -13,6 +13,7 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
+from brokers.adapters.errors import ClusterError
 from brokers.adapters.types import QueueKey
 from brokers.db.text_search import search_filter
 from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
@@ -234,7 +235,7 @@ class OperationControlView(ClusterView):
                     worker.set_rate(operation, rate or None)
                 case other:
                     raise ValueError(f"unknown action: {other!r:.40}")
-        except ValueError as error:
+        except (ValueError, ClusterError) as error:
             return self._show(request, str(error), 409)
         if not self.in_dialog:
             return redirect("operation", self.cluster.slug, operation.pk)

@@ -381,6 +381,9 @@ class BackgroundOperation(OperationType[P]):
         resumes from the last step. Any other ``ClusterError`` fails the operation.
         """
 
+    def check_resume(self, params: P) -> None:
+        """Raise ``ClusterError`` if this process's settings would fail the operation, so that it stays paused."""
+
     def rollback(self, cluster: Cluster, cursor: Mapping[str, Any]) -> None:
         """Undo the uninterruptible steps, described by ``cursor``, of a process that died.
 

@@ -132,7 +132,13 @@ def cancel(operation: Operation) -> None:
 
 
 def resume(operation: Operation, *, dispatch: bool = True) -> None:
-    """Resume a paused operation, or withdraw a pending pause request. Without ``dispatch``, the caller runs it."""
+    """Resume a paused operation, or withdraw a pending pause request. Without ``dispatch``, the caller runs it.
+
+    Raises ``ClusterError``, and changes nothing, if the operation cannot continue with this process's settings.
+    """
+    kind = OPERATION_TYPES.get(operation.kind)
+    if isinstance(kind, BackgroundOperation):
+        kind.check_resume(kind.load(operation.params))
     queryset = Operation.objects.filter(pk=operation.pk)
     if not queryset.filter(state=State.PAUSED).update(
         state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()

@@ -95,8 +95,8 @@ class Command(ClusterCommand):
             )
         if not is_cancellation:
             # It runs in this process, whose environment can differ from a worker's.
-            self.stderr.write(f"Resuming operation {pk} ({operation.title}).", str)
             worker.resume(operation, dispatch=False)
+            self.stderr.write(f"Resuming operation {pk} ({operation.title}).", str)
             run_and_report(self, operation, options["json"])
             return
         worker.cancel(operation)

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.test import Client
+from django.urls import reverse
 
 from brokers.features.backups.operations import restore
 from brokers.features.backups.operations.scheduling import SetBackupSchedule
@@ -59,6 +61,28 @@ def test_restore_is_paused_and_resumed(
         call_command("restore", backup.name)
     call_command("operate", "--resume", operation.pk)
     assert Operation.objects.get(kind="restore").state == Operation.State.DONE
+    assert list(content.written.values()) == [10, 10, 10]
+
+
+def test_restore_stays_paused_if_it_is_resumed_with_another_key(
+    backup: Backup,
+    content: FakeContent,
+    interrupt_after: InterruptAfter,
+    admin_client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    interrupt_after(restore, "restore_messages")
+    operation = run_interrupted("restore", backup.name, match="is paused")
+    monkeypatch.setenv("MQ_BACKUP_KEY", "another key for tests")
+    with pytest.raises(CommandError, match="another key"):
+        call_command("operate", "--resume", operation.pk)
+    assert Operation.objects.get(kind="restore").state == Operation.State.PAUSED
+    response = admin_client.post(
+        reverse("operation-control", args=["local", operation.pk]), {"command": "resume"}
+    )
+    assert (response.status_code, "another key" in response.content.decode()) == (409, True)
+    monkeypatch.delenv("MQ_BACKUP_KEY")
+    call_command("operate", "--resume", operation.pk)
     assert list(content.written.values()) == [10, 10, 10]
 
 

@@ -14,6 +14,7 @@ from brokers.adapters.definition_items import SESSION_QUEUE, is_own_cluster_id
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Definitions, SourceKey
 from brokers.adapters.types import Queue, QueueKey
+from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
 from brokers.backup_storage.reader import BackupReader, select_queues
@@ -218,6 +219,15 @@ class Restore(MessageTransfer[RestoreParameters]):
         scope = _RestoreScope(cluster, params)
         targets = [] if scope.is_repeatable else scope.targets  # One queue must not hold back the others.
         return restore_transfers(cluster, scope.archive, targets, scope.definitions().creatable)
+
+    def check_resume(self, params: RestoreParameters) -> None:
+        # A restore that was started with the previous key would fail permanently with the current one.
+        try:
+            BackupReader(Store(), params.backup, Keys.load())
+        except KeyMismatch:
+            raise
+        except BackupError:
+            pass  # The worker retries or reports these errors.
 
     def steps(self, cluster: Cluster, job: Job[RestoreParameters]) -> Generator[Step, None, dict[str, Any]]:
         scope, content = _RestoreScope(cluster, job.params), cluster.content()
