@@ -11,6 +11,8 @@ import difflib
 import gc
 import io
 import os
+import select
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 PROGRAM: Final = "mqconsole"
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
+EXIT_BROKEN_PIPE: Final = 128 + signal.SIGPIPE
 HELP_OPTIONS: Final = frozenset({"-h", "--help"})
 HIDDEN_OPTIONS: Final = frozenset(
     {"--force-color", "--no-color", "--pythonpath", "--settings", "--traceback", "--verbosity", "--version"}
@@ -123,6 +126,24 @@ def main(argv: list[str] | None = None) -> None:
     """Run the command line ``argv`` (default: this process's arguments). Raises ``SystemExit`` on failure."""
     adapt_to_container()
     name, *arguments = (sys.argv[1:] if argv is None else argv) or ["--help"]
+    try:
+        _dispatch(name, arguments)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        if not _is_output_closed():
+            raise
+        # The reader, such as "head", has seen enough. Keep the interpreter from flushing again at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        raise SystemExit(EXIT_BROKEN_PIPE) from None
+
+
+def _is_output_closed() -> bool:
+    poller = select.poll()
+    poller.register(sys.stdout, select.POLLERR)
+    return bool(poller.poll(0))
+
+
+def _dispatch(name: str, arguments: list[str]) -> None:
     if name == "help":
         name, arguments = arguments[0] if arguments else "--help", ["--help"]
     if name in HELP_OPTIONS:

@@ -31,6 +31,21 @@ def run_cli(home: Path, *arguments: str, **variables: str) -> subprocess.Complet
     )
 
 
+def test_closed_output_ends_a_command_without_a_traceback(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as output:
+        command = subprocess.run(
+            [sys.executable, "-m", "mqconsole", "config", "check"],
+            cwd=paths.SOURCE_ROOT,
+            env={"MQ_HOME": str(tmp_path)},
+            stdout=output,
+            stderr=subprocess.PIPE,
+            timeout=WAIT_TIMEOUT_S,
+        )
+    assert (command.returncode, command.stderr) == (cli.EXIT_BROKEN_PIPE, b"")
+
+
 def test_every_product_command_is_in_a_group() -> None:
     commands = get_commands()
     product_commands = {name for name, app in commands.items() if app.partition(".")[0] in PACKAGES}
