@@ -73,7 +73,7 @@ class Client:
         self._owner = owner or ResourceAccount().create_owner("/", "link")
         self._owner.evict = self._abort_for_memory
         self._owner.resize(CLIENT_BYTES)
-        self.is_awaiting_memory = False
+        self.is_awaiting_memory = self.is_evicted = False
         self.on_abort: Callable[[], None] = lambda: None
         self.uri = uri.redacted
         """The URI without credentials."""
@@ -138,8 +138,13 @@ class Client:
                 reply.set_result(None)
 
     def _abort_for_memory(self) -> bool:
-        self.abort(f"the link {self._owner.describe_excess()}")
+        self.evict(self._owner)
         return True
+
+    def evict(self, owner: Owner) -> None:
+        """Abort the connection, because ``owner`` is over its share of the memory."""
+        self.is_evicted = True
+        self.abort(f"the link {owner.describe_excess()}")
 
     async def wait_for_failure(self) -> NoReturn:
         await self._has_failed.wait()

@@ -41,6 +41,10 @@ CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
 EARLY_FAILURE_S: Final = 2.0
 """If the source fails this soon after the subscription, its first message may be the cause."""
+MIN_EVICTION_DELAY_S: Final = 1.0
+"""The wait after an eviction. It doubles without progress, so that 20 delivery attempts last for 12 days."""
+IDLE_AFTER_S: Final = 60.0
+"""A source that has delivered nothing for this long after the subscription is assumed to be empty."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -94,6 +98,9 @@ class Link(ABC):
         self._measured_count = self._max_unacked = self._uncommitted_acks = 0
         self._delivered = 0
         """The deliveries of the current source connection."""
+        self._discarded = 0
+        """The part of ``_delivered`` that an eviction has discarded."""
+        self._eviction_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
@@ -346,6 +353,7 @@ class Link(ABC):
 
     async def _consume_from(self, uri: AmqpUri) -> None:
         forwarder = self.forwarder
+        await self.wait_until(lambda: time.monotonic() >= self._consume_at)
         await self.wait_until(
             lambda: self.destination and forwarder.is_idle and not forwarder.problem and self._may_connect()
         )
@@ -363,15 +371,27 @@ class Link(ABC):
             self.update_status()
             await client.wait_for_failure()
         finally:
+            handled = self._delivered - self._discarded - len(forwarder.unacked)
+            self._delay_after_eviction(client, handled)
             if self._delivered:
-                handled = self._delivered - len(forwarder.unacked)
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
             elif not self.is_stopping and time.monotonic() - self._subscribed_at < EARLY_FAILURE_S:
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = None
-            self._uncommitted_acks, self._delivered, self._has_redelivery = 0, 0, False
+            self._uncommitted_acks = self._delivered = self._discarded = 0
+            self._has_redelivery = False
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
+
+    def _delay_after_eviction(self, source: Client, handled: int) -> None:
+        """Postpone the next subscription, because each eviction costs the oldest message a delivery attempt."""
+        now = time.monotonic()
+        was_idle = not self._delivered and self.consumer_tag and now - self._subscribed_at > IDLE_AFTER_S
+        if handled or was_idle:
+            self._eviction_delay_s = 0.0
+        if source.is_evicted:
+            self._eviction_delay_s = max(MIN_EVICTION_DELAY_S, 2 * self._eviction_delay_s)
+            self._consume_at = now + self._eviction_delay_s
 
     async def _run_commit_loop(self, source: Client) -> None:
         while True:
@@ -454,7 +474,8 @@ class Link(ABC):
 
     def _evict(self) -> bool:
         for client in self._clients.values():
-            client.abort(f"the link {self._memory.describe_excess()}")
+            client.evict(self._memory)
+        self._discarded += len(self.forwarder.unacked)
         self.forwarder.discard_all()
         self._memory.resize(0)
         return True
