@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
@@ -19,7 +19,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.archive_rows import LoggedQueue, TopologySnapshot
 from brokers.embedded.engine.control.protocol import bad_params, conflict, not_found, timed_out, too_busy
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
-from brokers.embedded.engine.core.messages.blocks import MessageBlock, encode_entry
+from brokers.embedded.engine.core.messages.blocks import encode_block_header, encode_entry
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, QueueInfo
 from brokers.embedded.engine.core.queue.following import (
     MAX_FULL_LOG_ENTRIES,
@@ -258,7 +258,7 @@ class LogSource(ConfirmedReadsApi):
             gone = _count_positions_below(old_runs, at) - _count_positions_below(readable, at)
             return {"data": b"".join(parts), "done": done, "at": at, "skip": skip, "gone": gone}
 
-        parts: list[bytes] = []
+        parts: list[bytes | memoryview] = []
         size = bytes_since_yield = 0
         for block in _iter_blocks(replica, readable + requested[len(old_runs) :]):
             offset = skip % BLOCK_LENGTH_FACTOR
@@ -272,7 +272,7 @@ class LogSource(ConfirmedReadsApi):
             if offset + added < length:
                 return chunk(block.first, length * BLOCK_LENGTH_FACTOR + offset + added)
             if size >= limit:
-                return chunk(block.first + len(block.ends))
+                return chunk(block.end)
             bytes_since_yield += added
             if bytes_since_yield >= MAX_READ_BYTES:
                 bytes_since_yield = 0
@@ -337,23 +337,32 @@ def _parse_runs(flat: Sequence[int]) -> list[tuple[int, int]]:
     return list(zip(flat[0::2], flat[1::2], strict=True))
 
 
-def _iter_blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Iterator[MessageBlock]:
+class _EncodedBlock(NamedTuple):
+    """The messages [first, end). Large ``data`` is not copied, because each read returns only a part of it."""
+
+    first: int
+    end: int
+    head: bytes
+    data: bytes | memoryview
+
+
+def _iter_blocks(replica: QueueReplica, requested: list[tuple[int, int]]) -> Iterator[_EncodedBlock]:
     for first, end in requested:
         while first < end:
             entry, base, count = replica.state.locate(first)
             stop = min(end, base + count)
             messages = replica.read(entry)
-            yield MessageBlock(first, messages.stamp, *messages.slice(first - base, stop - base))
+            ends, data = messages.view(first - base, stop - base)
+            head = b"".join(encode_block_header(first, messages.stamp, ends, len(data)))
+            yield _EncodedBlock(first, stop, head, data)
             first = stop
 
 
-def _slice_block(block: MessageBlock, offset: int, max_bytes: int) -> tuple[list[bytes], int]:
-    """Serialize a block of backed-up messages. Return up to ``max_bytes`` from ``offset``, and the total length."""
-    head = b"".join(block.encode_header())
-    length = len(head) + len(block.data)
-    if not offset and length <= max_bytes:
-        return [head, block.data], length
-    return [(head + block.data)[offset : offset + max_bytes]], length
+def _slice_block(block: _EncodedBlock, offset: int, max_bytes: int) -> tuple[list[bytes | memoryview], int]:
+    """Return up to ``max_bytes`` of a serialized block from ``offset``, and its total length."""
+    head, end = block.head, offset + max_bytes
+    data = block.data[max(0, offset - len(head)) : max(0, end - len(head))]
+    return [head[offset:end], data], len(head) + len(block.data)
 
 
 def _count_positions_below(ascending: list[tuple[int, int]], at: int) -> int:

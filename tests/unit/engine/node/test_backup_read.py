@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -10,7 +11,7 @@ import pytest
 
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.core.messages.blocks import BlockReader
-from brokers.embedded.engine.core.queue.entries import split_messages
+from brokers.embedded.engine.core.queue.entries import EntryMessages, encode_move, split_messages
 from brokers.embedded.engine.core.queue.following import QueueIdentity
 from brokers.embedded.engine.core.queue.salvage import set_start_position
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -82,6 +83,32 @@ def test_messages_settled_during_the_backup_are_included(queue: Queue) -> None:
         run_traffic(queue, 10)
     reader.finish()
     assert backed_up == bodies
+
+
+@pytest.mark.parametrize("max_bytes", [7, 1500])
+def test_chunks_of_any_size_form_the_same_blocks(queue: Queue, max_bytes: int) -> None:
+    source = Source(queue.replicas[0])
+    expected = source.read([(0, 1)], 0, 1 << 20)["data"]
+    answer, data = {"done": False, "skip": 0}, b""
+    while len(data) < len(expected):
+        answer = source.read([(0, 1)], answer["skip"], max_bytes)
+        data += answer["data"]
+    assert data == expected
+
+
+def test_reading_part_of_a_large_message_does_not_copy_all_of_it(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, size = Source(queue.replicas[0]), 8 << 20
+    messages = EntryMessages(encode_move(0, 0, (0, 1), [(0, [size], bytes(size))]))
+    monkeypatch.setattr(source.replica, "read", lambda _: messages)
+    tracemalloc.start()
+    try:
+        skip = source.read([(0, 1)], 0)["skip"]
+        assert source.read([(0, 1)], skip)["data"] == bytes(1500)
+        assert tracemalloc.get_traced_memory()[1] < size // 2
+    finally:
+        tracemalloc.stop()
 
 
 def test_resuming_a_block_with_different_boundaries_is_rejected(queue: Queue) -> None:

@@ -50,10 +50,15 @@ class MessageBlock(NamedTuple):
 
     def encode_header(self) -> tuple[bytes, bytes]:
         """Return the fixed header and the table of end offsets, which precede the messages in a backup."""
-        ends = array("I", self.ends)
-        if sys.byteorder == "little":
-            ends.byteswap()
-        return _BLOCK_HEADER.pack(self.first, self.stamp, len(self.ends), len(self.data)), ends.tobytes()
+        return encode_block_header(self.first, self.stamp, self.ends, len(self.data))
+
+
+def encode_block_header(first: int, stamp: int, ends: Sequence[int], size: int) -> tuple[bytes, bytes]:
+    """Return ``MessageBlock.encode_header()`` for a block with ``size`` bytes of messages."""
+    table = array("I", ends)
+    if sys.byteorder == "little":
+        table.byteswap()
+    return _BLOCK_HEADER.pack(first, stamp, len(ends), size), table.tobytes()
 
 
 class BlockReader:
