@@ -1,14 +1,19 @@
-"""Limits the freed memory that glibc retains in a process with threads."""
+"""Limits the freed memory that glibc retains in a long-running process."""
 
 from __future__ import annotations
 
 import ctypes
+import threading
+import time
 from typing import Final
 
 MMAP_THRESHOLD_BYTES: Final = 4 << 20
+TRIM_INTERVAL_S: Final = 60.0
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+
+_libc: Final = ctypes.CDLL(None)
 
 
 def limit_retained_memory() -> None:
@@ -18,8 +23,25 @@ def limit_retained_memory() -> None:
     then retains its own peak, such as the 16 MiB of a password check. Threads that take turns with the GIL gain
     nothing from separate arenas. See mallopt(3).
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(_libc, "mallopt", None)
     if mallopt is not None:  # musl has no arenas and no such function.
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio of glibc's own adjustment.
+
+
+def trim_heap() -> None:
+    """Release the free pages within the heap, so that the resident size reflects actual use."""
+    if hasattr(_libc, "malloc_trim"):  # Only glibc has this function.
+        _libc.malloc_trim(0)
+
+
+def start_trimming() -> None:
+    """Trim the heap periodically. Otherwise a process retains the peak of its largest burst of work."""
+
+    def trim_forever() -> None:
+        while True:
+            time.sleep(TRIM_INTERVAL_S)
+            trim_heap()
+
+    threading.Thread(target=trim_forever, name="heap-trimmer", daemon=True).start()

@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.allocator import limit_retained_memory
+from brokers.allocator import limit_retained_memory, start_trimming
 from brokers.backup_storage.archive.store import NodeDisk
 from brokers.embedded.archiver.service import ArchiverService
 from brokers.embedded.engine.config import ClusterConfig
@@ -28,6 +28,7 @@ def read_node_disk(home: Path) -> NodeDisk:
 
 def main() -> int:
     limit_retained_memory()
+    start_trimming()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(create_formatter("archiver"))
     handler.addFilter(RateLimit())

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
+from brokers.allocator import start_trimming
 from brokers.features.backups.archive.runner import follow_archives
 from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
@@ -22,6 +23,7 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
+        start_trimming()
         run_until_signal(collect)
 
 

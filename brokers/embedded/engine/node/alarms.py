@@ -13,8 +13,8 @@ import logging
 import os
 from typing import TYPE_CHECKING, Any
 
+from brokers.allocator import trim_heap
 from brokers.embedded.engine.node.cluster.peers import REPLY
-from brokers.embedded.engine.node.heap import trim_heap
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED

@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import sys
 from typing import Final
+
+from brokers.allocator import trim_heap
 
 RECLAIM_INTERVAL_S: Final = 60.0
 MIN_GROWTH_BLOCKS: Final = 5_000
 MAX_HEAP_BLOCKS: Final = 750_000
 """A collection blocks the event loop in proportion to the heap. An idle node has about 250,000 blocks."""
-
-_malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", None)
-
-
-def trim_heap() -> None:
-    """Release the C library's free pages, so that the resident size reflects actual use."""
-    if _malloc_trim is not None:  # Only glibc has this function.
-        _malloc_trim(0)
 
 
 class HeapReclaimer:
