@@ -250,6 +250,8 @@ class Client:
             else:
                 self._on_method(channel, item)
             await self._pacer.pace()
+        if self._frames.has_partial_message:
+            self._reply_wait_s = 0.0  # A single message can take longer than the timeout.
         return bool(data)
 
     async def _reserve_memory(self) -> None:

@@ -75,6 +75,10 @@ class FrameReader:
         message = self._message
         return self._body_bytes if message and message.header and not message.problem else len(self._rest)
 
+    @property
+    def has_partial_message(self) -> bool:
+        return self._message is not None
+
     def feed(self, data: bytes) -> Iterator[tuple[int, m.Method | Message]]:
         """Yield each item that ``data`` completes, with its channel. Raise ``AmqpError`` for invalid input."""
         data, position = self._rest + data, self._skipped_bytes
