@@ -74,6 +74,8 @@ class Client:
         self._owner.evict = self._abort_for_memory
         self._owner.resize(CLIENT_BYTES)
         self.is_awaiting_memory = self.is_evicted = False
+        self.may_have_lost_message = False
+        """True if the connection has failed while a message was arriving, or has fallen silent."""
         self.on_abort: Callable[[], None] = lambda: None
         self.uri = uri.redacted
         """The URI without credentials."""
@@ -126,6 +128,7 @@ class Client:
         self.error = self.error or reason
         self._transport.abort()
         self._owner.resize(0)
+        self.may_have_lost_message |= self._frames.has_partial_message
         self._frames = FrameReader()
         self.unsent.clear()
         on_abort, self.on_abort = self.on_abort, lambda: None
@@ -304,6 +307,7 @@ class Client:
                 self._silent_s += step_s
                 self._reply_wait_s += 0 if self.blocked_reason else step_s
             if 0 < 2 * self._heartbeat_s < self._silent_s:
+                self.may_have_lost_message = True  # Some networks drop only large packets.
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
                 raise LinkError(f"the broker did not reply within {REPLY_TIMEOUT_S} s")

@@ -41,8 +41,8 @@ CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
 EARLY_FAILURE_S: Final = 2.0
 """If the source fails this soon after the subscription, its first message may be the cause."""
-MIN_EVICTION_DELAY_S: Final = 1.0
-"""The wait after an eviction. It doubles without progress, so that 20 delivery attempts last for 12 days."""
+MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
+"""The wait after a wasted delivery attempt. It doubles without progress, so that 20 attempts last for 12 days."""
 IDLE_AFTER_S: Final = 60.0
 """A source that has delivered nothing for this long after the subscription is assumed to be empty."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
@@ -100,7 +100,7 @@ class Link(ABC):
         """The deliveries of the current source connection."""
         self._discarded = 0
         """The part of ``_delivered`` that an eviction has discarded."""
-        self._eviction_delay_s, self._consume_at = 0.0, -inf
+        self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
@@ -316,6 +316,11 @@ class Link(ABC):
                 if not client.may_reconnect:
                     self._errors[end] += "; restart the link after fixing this"
                     return
+            if end == "source" and self._consume_at > time.monotonic() + self.spec.reconnect_delay_s:
+                self._errors[end] += (
+                    f"; the link waits {self._resubscribe_delay_s:.0f} s, because each attempt counts toward "
+                    "the delivery limit; after fixing the cause, restart the link to end the wait"
+                )
             self._progress.set()
             self.update_status()
             if attempt % len(uris) == 0:
@@ -372,10 +377,13 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            self._delay_after_eviction(client, handled)
+            is_interrupted = client.may_have_lost_message and not self._delivered
+            self._delay_subscription(handled, is_wasted=client.is_evicted or is_interrupted)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
-            elif not self.is_stopping and time.monotonic() - self._subscribed_at < EARLY_FAILURE_S:
+            elif self._resubscribe_delay_s > MIN_RESUBSCRIBE_DELAY_S or (
+                not self.is_stopping and time.monotonic() - self._subscribed_at < EARLY_FAILURE_S
+            ):
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = None
             self._uncommitted_acks = self._delivered = self._discarded = 0
@@ -383,15 +391,15 @@ class Link(ABC):
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
-    def _delay_after_eviction(self, source: Client, handled: int) -> None:
-        """Postpone the next subscription, because each eviction costs the oldest message a delivery attempt."""
+    def _delay_subscription(self, handled: int, *, is_wasted: bool) -> None:
+        """Postpone the next subscription if this one has used a delivery attempt without any benefit."""
         now = time.monotonic()
         was_idle = not self._delivered and self.consumer_tag and now - self._subscribed_at > IDLE_AFTER_S
         if handled or was_idle:
-            self._eviction_delay_s = 0.0
-        if source.is_evicted:
-            self._eviction_delay_s = max(MIN_EVICTION_DELAY_S, 2 * self._eviction_delay_s)
-            self._consume_at = now + self._eviction_delay_s
+            self._resubscribe_delay_s = 0.0
+        if is_wasted:
+            self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
+            self._consume_at = now + self._resubscribe_delay_s
 
     async def _run_commit_loop(self, source: Client) -> None:
         while True:

@@ -14,6 +14,7 @@ from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.links import link
 from brokers.embedded.engine.links.client import Client, LinkError
 from brokers.embedded.engine.links.shovel import Shovel, find_shovels
+from tests.unit.engine.links.test_slow_network import DELIVERY
 
 DELIVERY_LIMIT = 20
 
@@ -21,8 +22,8 @@ DELIVERY_LIMIT = 20
 class EvictedShovel(Shovel):
     """Receives two redeliveries on each connection, and is then evicted."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, evicted: str) -> None:
-        self.now, self.attempts, self.forwards, self.evicted = 0.0, 0, False, evicted
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+        self.now, self.attempts, self.forwards, self.fault = 0.0, 0, False, fault
         monkeypatch.setattr(link, "time", Mock(monotonic=lambda: self.now, time=float))
         value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
         [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
@@ -30,7 +31,7 @@ class EvictedShovel(Shovel):
         host.find_holder.return_value = host.local.boot
         host.connect = AsyncMock(side_effect=self._open)
         super().__init__(host, spec)
-        self.destination = Mock(can_publish=False, blocked_reason="")
+        self.destination = Mock(can_publish=False, blocked_reason="", unsent=[])
 
     def _open(self, uri: AmqpUri, *_: Any) -> Client:
         self.owner = self.host.memory.create_owner("/", "link")
@@ -45,7 +46,7 @@ class EvictedShovel(Shovel):
             source.on_message(Mock(tag=tag, header=b"", body=b"", problem="", is_redelivered=True))
         self.forwarder.take_done()
         self.pump()
-        (self._memory if self.evicted == "link" else self.owner).evict()
+        (self._memory if self.fault == "link" else self.owner).evict()
         self.forwarder._waiting.clear()  # The test has no destination that could accept a probe.
         return "a"
 
@@ -77,4 +78,31 @@ def test_progress_resets_the_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     shovel.reconnect()
     evicted_at = shovel.now
     shovel.reconnect()
-    assert shovel.now - evicted_at == link.MIN_EVICTION_DELAY_S
+    assert shovel.now - evicted_at == link.MIN_RESUBSCRIBE_DELAY_S
+
+
+class InterruptedShovel(EvictedShovel):
+    """Loses each source connection within the first message, until the delivery limit is reached."""
+
+    async def prepare_source(self, source: Client) -> str:
+        self.attempts += 1
+        self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
+        if self.fault == "silence":
+            source._heartbeat_s = 1
+            await source.wait_for_failure()
+        await source._handle_input(DELIVERY[:1000])
+        source.abort("connection reset")
+        return "a"
+
+
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
+    monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    monkeypatch.setattr(link, "current_lane", Mock())
+    shovel = InterruptedShovel(monkeypatch, fault)
+    asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
+    assert shovel.now > 7 * 86_400
+    assert shovel.safe_prefetch == 1
+    assert f"; the link waits {2 ** (DELIVERY_LIMIT - 1)} s" in shovel.last_error
