@@ -30,6 +30,7 @@ from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.links.client import CHUNK_BYTES, CLIENT_BYTES, Client, LinkError
 from brokers.embedded.engine.management.base import Component
+from brokers.embedded.engine.node.alarms import MEMORY
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.listeners.broker import CAPABILITIES
@@ -75,6 +76,10 @@ class LinkHost(Component):
     def is_active(self) -> bool:
         """Return whether this node's metadata is current, and its site may move messages."""
         return self._lease.is_valid() and self._guard.can_act()
+
+    @property
+    def has_memory_alarm(self) -> bool:
+        return MEMORY in self._alarms.active
 
     def find_holder(self, vhost: str, link: str) -> int | None:
         """Return the boot ID of the process that has claimed a link."""

@@ -360,7 +360,12 @@ class Link(ABC):
         forwarder = self.forwarder
         await self.wait_until(lambda: time.monotonic() >= self._consume_at)
         await self.wait_until(
-            lambda: self.destination and forwarder.is_idle and not forwarder.problem and self._may_connect()
+            lambda: (
+                self.destination
+                and forwarder.is_idle
+                and not (forwarder.problem or self._is_held_by_alarm())
+                and self._may_connect()
+            )
         )
         client = await self._connect("source", uri)
         client.on_message, client.on_progress = self._on_message, self.pump
@@ -400,6 +405,15 @@ class Link(ABC):
         if is_wasted:
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
             self._consume_at = now + self._resubscribe_delay_s
+
+    def _is_held_by_alarm(self) -> bool:
+        """Return whether another subscription could only waste another delivery attempt.
+
+        A local destination accepts nothing during an alarm. A link to a remote one may be needed to end the alarm.
+        """
+        is_local = self.destination is not None and self.destination.is_local
+        is_retrying = self._resubscribe_delay_s > 0 and self.source is None
+        return is_local and is_retrying and self.host.has_memory_alarm
 
     async def _run_commit_loop(self, source: Client) -> None:
         while True:
@@ -523,6 +537,8 @@ class Link(ABC):
                 return "blocked", reason
             if now - self._confirmed_at > CONFIRM_OVERDUE_S:
                 return "blocked", f"the destination has confirmed no message for {CONFIRM_OVERDUE_S:g} s"
+        if self._is_held_by_alarm():
+            return "blocked", "the link reconnects to its source when this node's memory alarm has ended"
         if any(client.is_awaiting_memory and not client.error for client in self._clients.values()):
             return "blocked", "the next message is larger than the link's share of this node's memory"
         if error := self._errors.get("destination") or self.forwarder.problem or self._errors.get("source"):

@@ -17,6 +17,7 @@ from brokers.embedded.engine.links.shovel import Shovel, find_shovels
 from tests.unit.engine.links.test_slow_network import DELIVERY
 
 DELIVERY_LIMIT = 20
+ALARM_S = 3600
 
 
 class EvictedShovel(Shovel):
@@ -27,10 +28,11 @@ class EvictedShovel(Shovel):
         monkeypatch.setattr(link, "time", Mock(monotonic=lambda: self.now, time=float))
         value = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b"}
         [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value)}))
-        host = MagicMock(memory=ResourceAccount())
+        host = MagicMock(memory=ResourceAccount(), has_memory_alarm=False)
         host.find_holder.return_value = host.local.boot
         host.connect = AsyncMock(side_effect=self._open)
         super().__init__(host, spec)
+        self.mock_host = host
         self.destination = Mock(can_publish=False, blocked_reason="", unsent=[])
 
     def _open(self, uri: AmqpUri, *_: Any) -> Client:
@@ -53,6 +55,8 @@ class EvictedShovel(Shovel):
     async def wait_until(self, condition: Any) -> None:
         while not condition():
             self.now += max(1.0, self.now / 100)
+            if self.now >= ALARM_S:
+                self.mock_host.has_memory_alarm = False
 
     def reconnect(self) -> None:
         with pytest.raises(LinkError, match="share of this node's memory"):
@@ -79,6 +83,20 @@ def test_progress_resets_the_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     evicted_at = shovel.now
     shovel.reconnect()
     assert shovel.now - evicted_at == link.MIN_RESUBSCRIBE_DELAY_S
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_only_a_link_with_a_local_destination_waits_for_the_end_of_an_alarm(
+    monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    shovel = EvictedShovel(monkeypatch, "link")
+    shovel.destination = Mock(can_publish=False, blocked_reason="", is_local=is_local)
+    shovel.mock_host.has_memory_alarm = True
+    shovel.reconnect()
+    shovel.update_status()
+    assert ("memory alarm" in shovel.row.error) == is_local
+    shovel.reconnect()
+    assert shovel.now == pytest.approx(ALARM_S if is_local else link.MIN_RESUBSCRIBE_DELAY_S, rel=0.02)
 
 
 class InterruptedShovel(EvictedShovel):
