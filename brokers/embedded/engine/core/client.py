@@ -113,6 +113,8 @@ class ClientConnection(Hashable, Protocol):
     client_properties: Table
     is_direct: bool
     """True for a connection without a socket that serves a request of the management API."""
+    is_evicted: bool
+    """True if the node has closed the connection to free the memory of its unread deliveries."""
     counts: Counts
     owner: Owner
     """The account that is charged with the connection's memory."""

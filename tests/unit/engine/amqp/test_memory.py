@@ -8,6 +8,7 @@ import pytest
 
 from brokers.embedded.engine.core.accounting import RESERVATION_TTL_CHECKS, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
+from brokers.embedded.engine.core.amqp.connection import READ_GRACE_S
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
 from tests.unit.engine.amqp.recording import Client, open_client, publish
 
@@ -94,6 +95,16 @@ def test_a_growing_connection_is_closed_before_it_uses_all_memory(
     assert (was_closed(hoarder), was_closed(honest)) == (True, False)
     assert (hoarder.connection.owner.size, hoarder.connection.owner.usage.consumer_count) == (0, 0)
     assert memory.eviction_count == 1
+    assert not hoarder.connection.is_evicted, "a message that causes this must reach its delivery limit"
+
+
+def test_a_connection_that_does_not_read_is_evicted() -> None:
+    (client,) = clients_sharing_memory(1, 100_000)
+    connection = client.connection
+    connection.now += READ_GRACE_S
+    connection.count_buffered = lambda: MIB
+    connection.update_memory(MIB)
+    assert (connection.is_released, connection.is_evicted) == (True, True)
 
 
 def test_completed_or_discarded_input_releases_its_memory() -> None:

@@ -610,6 +610,15 @@ def test_consumer_disconnect_counts_toward_the_delivery_limit() -> None:
     assert queue.ready == 0
 
 
+def test_evicted_consumer_does_not_count_toward_the_delivery_limit() -> None:
+    queue = Queue(delivery_limit=0)
+    queue.publish(b"job")
+    queue.consume()
+    queue.leader.receive(NODE, m.Detach(1, 1, True, is_evicted=True))
+    queue.run_until_idle()
+    assert (queue.state.messages, queue.ready) == (1, 1)
+
+
 def test_unreachable_node_does_not_count_toward_the_delivery_limit() -> None:
     queue = Queue(delivery_limit=0)
     queue.publish(b"job")

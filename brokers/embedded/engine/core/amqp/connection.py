@@ -163,6 +163,7 @@ class Connection:
         """The user named in the client's TLS certificate, or empty. Set by the driver."""
         self.is_direct = False
         """True for a connection without a socket that serves a request of the management API."""
+        self.is_evicted = False
         self.client_properties: Table = {}
         self.channels: dict[int, Channel] = {}
         self.routes = RouteCache()
@@ -342,13 +343,15 @@ class Connection:
         self.owner.resize(self._measure_memory())
         if self.owner.size < charged_bytes:
             return False  # The charge was stale: a socket does not report when its buffer drains.
-        is_reading = self.has_read_recently and 2 * self._buffered_bytes > charged_bytes
+        is_mostly_output = 2 * self._buffered_bytes > charged_bytes
+        is_reading = self.has_read_recently and is_mostly_output
         if is_reading and self.owner.group.size <= DELIVERY_COPIES * self.settings.max_message_size:
             return False  # The node has chosen to send these messages.
         error = errors.resource_error(
             f"the connection {self.owner.describe_excess()}; read and acknowledge deliveries sooner, or use "
             "smaller messages and transactions, and fewer channels and consumers"
         )
+        self.is_evicted = is_mostly_output
         can_report = self.is_running and not self._buffered_bytes
         self.call_isolated(self.fail, error)
         if not can_report:

@@ -176,7 +176,7 @@ class Attachments:
             self._requests.drop(
                 lambda n, request: isinstance(request, m.Get) and key == (n, request.consumer)
             )
-            self._remove_consumer(key)
+            self._remove_consumer(key, ReturnReason.LOST if message.is_evicted else None)
             return
         consumer = self._dispatcher.attached.get(key)
         if consumer is not None and consumer.no_ack:

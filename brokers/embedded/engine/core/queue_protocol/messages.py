@@ -9,8 +9,9 @@ messages, batches and requests) between ``Resuming`` and ``Resumed``. The leader
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
+from brokers.embedded.engine.core.formats import Since
 from brokers.embedded.engine.core.peer_messages import PeerMessage
 from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
 from brokers.embedded.engine.core.queue.entries import Run
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 else:  # msgspec encodes either type, but needs to know which one to decode.
     _Payload = bytes
 
+EVICTION_FORMAT = 17
 MAX_RUNS = 256
 """Maximum number of position ranges in one protocol message, so that the leader can do other work between messages.
 """
@@ -180,12 +182,14 @@ class ReaderAttached(PeerMessage, frozen=True, tag=12):
 class Detach(PeerMessage, frozen=True, tag=13):
     """Client's node to queue leader: stop deliveries to ``consumer``.
 
-    With ``release``, also requeue its unacked messages.
+    With ``release``, also requeue its unacked messages. With ``is_evicted``, its node has discarded deliveries to
+    free memory, so this does not count toward the delivery limit.
     """
 
     group: int
     consumer: int
     release: bool
+    is_evicted: Annotated[bool, Since(EVICTION_FORMAT)] = False
 
 
 class Credit(PeerMessage, frozen=True, tag=14):

@@ -195,13 +195,13 @@ class ProxyConsumers:
             self.forget(number)
         self._proxy.send_to_leader(m.Detach(self._proxy.group, number, False))
 
-    def release(self, consumer: ClientConsumer) -> None:
-        """Remove ``consumer`` and requeue its unacked messages."""
+    def release(self, consumer: ClientConsumer, *, is_evicted: bool = False) -> None:
+        """Remove ``consumer`` and requeue its unacked messages. For ``is_evicted``, see ``messages.Detach``."""
         self._proxy.send_buffered()
         number = consumer_number(consumer)
         had_pending_get = self.gets.pop(number, None) is not None
         if self.forget(number) or had_pending_get:
-            self._proxy.send_to_leader(m.Detach(self._proxy.group, number, True))
+            self._proxy.send_to_leader(m.Detach(self._proxy.group, number, True, is_evicted))
 
     def forget(self, number: int) -> bool:
         """Remove a consumer, or the pseudo-consumer of ``basic.get``. Return whether it was known."""

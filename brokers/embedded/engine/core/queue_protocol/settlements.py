@@ -46,10 +46,10 @@ class ReturnReason(IntEnum):
     UNSENT = 0
     """The client never received the messages, so they are not marked as redelivered."""
     LOST = 1
-    """The client's node is unreachable.
+    """The client's node is unreachable, or has discarded deliveries to free memory.
 
     The messages are marked as redelivered, but this does not count toward the delivery limit: a flapping peer
-    connection must not exhaust the deliveries of a message that is being processed.
+    connection or a memory alarm must not exhaust the deliveries of a message that no application has rejected.
     """
     FAILED = 2
     """The client requeued the messages or disconnected with them unacked. This counts toward the delivery limit."""

@@ -141,7 +141,15 @@ class NodeBroker:
             self.shares,
         )
         self.subscriptions = Subscriptions(
-            metadata, cluster.lease, queues, isolation, replies, self.topology, self.requests, self.activity
+            metadata,
+            cluster.lease,
+            cluster.peers,
+            queues,
+            isolation,
+            replies,
+            self.topology,
+            self.requests,
+            self.activity,
         )
         self.logins = Logins(self._metadata, console, scheduler.loop)
         self.token_logins: TokenLogins | None = None

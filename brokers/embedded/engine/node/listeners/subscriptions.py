@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.metadata.handlers.names import (
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.queue_protocol.messages import EVICTION_FORMAT
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.stream import check_reader
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
@@ -41,6 +42,7 @@ from brokers.embedded.engine.node.listeners.topology_requests import TopologyReq
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
     from brokers.embedded.engine.node.cluster.isolation import Isolation
+    from brokers.embedded.engine.node.cluster.peers import Peers
     from brokers.embedded.engine.node.queues.manager import Queues
 
 
@@ -55,6 +57,7 @@ class Subscriptions:
         self,
         metadata: Metadata,
         lease: TopologyLease,
+        peers: Peers,
         queues: Queues,
         isolation: Isolation,
         replies: DirectReplies,
@@ -64,6 +67,7 @@ class Subscriptions:
     ) -> None:
         self._metadata = metadata
         self._lease = lease
+        self._peers = peers
         self._queues = queues
         self._isolation = isolation
         self._replies = replies
@@ -156,9 +160,10 @@ class Subscriptions:
     def release(self, channel: ClientChannel, consumers: Sequence[ClientConsumer]) -> None:
         """Remove a closing channel's consumers from their queues."""
         released: dict[QueueProxy, bool] = {}
+        is_evicted = channel.connection.is_evicted and self._peers.format >= EVICTION_FORMAT
         for consumer in consumers:
             if consumer.handle is not None and (proxy := self._current_proxy(consumer)) is not None:
-                proxy.consumers.release(consumer)
+                proxy.consumers.release(consumer, is_evicted=is_evicted)
                 released[proxy] = released.get(proxy, False) or not consumer.is_get_holder
         for proxy, consumed in released.items():
             self._on_consumer_released(channel.connection, proxy, consumed)
