@@ -44,7 +44,7 @@ EARLY_FAILURE_S: Final = 2.0
 MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
 """The wait after a wasted delivery attempt. It doubles without progress, so that 20 attempts last for 12 days."""
 IDLE_AFTER_S: Final = 60.0
-"""A source that has delivered nothing for this long after the subscription is assumed to be empty."""
+"""A source that has answered polls, but delivered nothing, for this long after the subscription is empty."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -104,7 +104,7 @@ class Link(ABC):
         self._has_redelivery = False
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
-        self._subscribed_at = -inf
+        self._subscribed_at = self._polled_at = -inf
         self.safe_prefetch = MAX_PREFETCH
         """The prefetch to use. It is lowered after repeated failures, which use up delivery attempts."""
 
@@ -398,13 +398,14 @@ class Link(ABC):
 
     def _delay_subscription(self, handled: int, *, is_wasted: bool) -> None:
         """Postpone the next subscription if this one has used a delivery attempt without any benefit."""
-        now = time.monotonic()
-        was_idle = not self._delivered and self.consumer_tag and now - self._subscribed_at > IDLE_AFTER_S
+        # A poll's reply waits behind the deliveries, so the time in which a message was arriving does not count.
+        idle_s = self._polled_at - self._subscribed_at
+        was_idle = not self._delivered and self.consumer_tag and idle_s > IDLE_AFTER_S
         if handled or was_idle:
             self._resubscribe_delay_s = 0.0
         if is_wasted:
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
-            self._consume_at = now + self._resubscribe_delay_s
+            self._consume_at = time.monotonic() + self._resubscribe_delay_s
 
     def _is_held_by_alarm(self) -> bool:
         """Return whether another subscription could only waste another delivery attempt.
@@ -431,6 +432,7 @@ class Link(ABC):
                 _log.info("%s cannot read the length of its source: %r", self, error.text)
                 backlog = None
             self.row = replace(self.row, backlog=backlog)
+            self._polled_at = time.monotonic()
             self.on_source_polled()
             await asyncio.sleep(POLL_INTERVAL_S * (60 if backlog is None else 1))
 

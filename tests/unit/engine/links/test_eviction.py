@@ -105,6 +105,10 @@ class InterruptedShovel(EvictedShovel):
     async def prepare_source(self, source: Client) -> str:
         self.attempts += 1
         self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        await self.consume(source, "a", 1, {})
+        if self.fault == "late reset":
+            self.now += 2 * link.IDLE_AFTER_S
         if self.fault == "silence":
             source._heartbeat_s = 1
             await source.wait_for_failure()
@@ -113,7 +117,7 @@ class InterruptedShovel(EvictedShovel):
         return "a"
 
 
-@pytest.mark.parametrize("fault", ["reset", "silence"])
+@pytest.mark.parametrize("fault", ["reset", "late reset", "silence"])
 def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -124,3 +128,21 @@ def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     assert shovel.now > 7 * 86_400
     assert shovel.safe_prefetch == 1
     assert f"; the link waits {2 ** (DELIVERY_LIMIT - 1)} s" in shovel.last_error
+
+
+def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shovel = EvictedShovel(monkeypatch, "link")
+    shovel.reconnect()
+
+    async def pass_time(delay_s: float) -> None:
+        shovel.now += delay_s
+        shovel.is_stopping = shovel.now > 2 * link.IDLE_AFTER_S
+
+    monkeypatch.setattr(asyncio, "sleep", pass_time)
+    source = AsyncMock()
+    asyncio.run(shovel.consume(source, "a", 1, {}))
+    asyncio.run(shovel._watch_backlog(source, "a"))
+    shovel._delay_subscription(0, is_wasted=True)
+    assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
