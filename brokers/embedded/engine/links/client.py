@@ -310,4 +310,6 @@ class Client:
                 self.may_have_lost_message = True  # Some networks drop only large packets.
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
+                # With rare or no heartbeats, this timeout is the first to notice a silent connection.
+                self.may_have_lost_message |= self._silent_s >= self._reply_wait_s
                 raise LinkError(f"the broker did not reply within {REPLY_TIMEOUT_S} s")

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from brokers.embedded.engine.core.accounting import ResourceAccount
+from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.links import link
@@ -37,7 +38,7 @@ class EvictedShovel(Shovel):
 
     def _open(self, uri: AmqpUri, *_: Any) -> Client:
         self.owner = self.host.memory.create_owner("/", "link")
-        return Client(asyncio.StreamReader(), Mock(), uri, self.owner)
+        return Client(asyncio.StreamReader(), Mock(drain=AsyncMock()), uri, self.owner)
 
     def transform(self, message: Any) -> bool:
         return not self.forwards
@@ -105,10 +106,13 @@ class InterruptedShovel(EvictedShovel):
     async def prepare_source(self, source: Client) -> str:
         self.attempts += 1
         self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
+        request = source.request
         source.request = AsyncMock()  # type: ignore[method-assign]
         await self.consume(source, "a", 1, {})
         if self.fault == "late reset":
             self.now += 2 * link.IDLE_AFTER_S
+        if self.fault == "silence without heartbeats":
+            await request(m.BasicQos(), m.BasicQosOk)
         if self.fault == "silence":
             source._heartbeat_s = 1
             await source.wait_for_failure()
@@ -117,7 +121,7 @@ class InterruptedShovel(EvictedShovel):
         return "a"
 
 
-@pytest.mark.parametrize("fault", ["reset", "late reset", "silence"])
+@pytest.mark.parametrize("fault", ["reset", "late reset", "silence", "silence without heartbeats"])
 def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
