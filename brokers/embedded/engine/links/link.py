@@ -102,6 +102,8 @@ class Link(ABC):
         """The part of ``_delivered`` that an eviction has discarded."""
         self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
+        self._may_have_consumer = False
+        """True from sending ``basic.consume`` until ``basic.cancel-ok``, unlike ``consumer_tag``."""
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
         self._subscribed_at = self._polled_at = -inf
@@ -175,6 +177,7 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
+        self._may_have_consumer = True
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         self._subscribed_at = time.monotonic()
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
@@ -199,6 +202,7 @@ class Link(ABC):
         tag, self.consumer_tag = self.consumer_tag, None
         if tag is not None:
             await source.request(m.BasicCancel(tag), m.BasicCancelOk)
+            self._may_have_consumer = False
 
     def send_ack(self, source: Client, messages: Sequence[Message]) -> None:
         source.send(m.BasicAck(messages[-1].tag, multiple=True))
@@ -382,7 +386,7 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            is_interrupted = client.may_have_lost_message and not self._delivered
+            is_interrupted = client.may_have_lost_message and self._may_have_consumer and not self._delivered
             self._delay_subscription(handled, is_wasted=client.is_evicted or is_interrupted)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
@@ -392,7 +396,7 @@ class Link(ABC):
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = None
             self._uncommitted_acks = self._delivered = self._discarded = 0
-            self._has_redelivery = False
+            self._has_redelivery = self._may_have_consumer = False
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 

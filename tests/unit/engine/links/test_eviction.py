@@ -150,3 +150,25 @@ def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
     asyncio.run(shovel._watch_backlog(source, "a"))
     shovel._delay_subscription(0, is_wasted=True)
     assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
+
+
+class UnsubscribedShovel(EvictedShovel):
+    """Has no consumer when its source falls silent, like a federated queue without demand."""
+
+    async def prepare_source(self, source: Client) -> str:
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        if self.fault == "canceled":
+            await self.consume(source, "a", 1, {})
+            await self.cancel(source)
+        source._heartbeat_s = 1
+        await source.wait_for_failure()
+
+
+@pytest.mark.parametrize("fault", ["never subscribed", "canceled"])
+def test_an_outage_without_a_consumer_causes_no_wait(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    shovel = UnsubscribedShovel(monkeypatch, fault)
+    for _ in range(3):
+        with pytest.raises(LinkError, match="missed heartbeats"):
+            asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
+    assert shovel.now == 0
