@@ -123,6 +123,14 @@ async def scan(replica: QueueReplica, selection: BrowseSelection) -> AsyncIterat
                 await asyncio.sleep(0)
 
 
+def is_search_over(selection: BrowseSelection, scanned: int, started_at: float) -> bool:
+    """Return whether a search must leave its message number ``scanned``, counted from 1, to the next call.
+
+    Every call examines its first message. Otherwise, the caller would repeat the same call forever.
+    """
+    return scanned > 1 and bool(selection.search) and perf_counter() - started_at > SEARCH_TIME_LIMIT_S
+
+
 def _selected_ranges(replica: QueueReplica, selection: BrowseSelection) -> Iterable[tuple[int, int]]:
     first = max(selection.first, replica.state.settled.floor)
     if selection.positions is None:
@@ -145,7 +153,7 @@ class BrowseApi(ManagementApi):
         started_at = perf_counter()
         async for message in scan(replica, selection):
             scanned += 1
-            is_out_of_time = bool(selection.search) and perf_counter() - started_at > SEARCH_TIME_LIMIT_S
+            is_out_of_time = is_search_over(selection, scanned, started_at)
             if (
                 len(rows) >= count
                 or size >= MAX_BODY_BYTES

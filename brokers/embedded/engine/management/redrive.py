@@ -49,8 +49,8 @@ from brokers.embedded.engine.core.routing.router import route as find_queues
 from brokers.embedded.engine.management.base import LeaderQueue, ManagementApi
 from brokers.embedded.engine.management.browse import (
     MAX_SCANNED_MESSAGES,
-    SEARCH_TIME_LIMIT_S,
     BrowseSelection,
+    is_search_over,
     scan,
 )
 from brokers.embedded.engine.management.history import StoredMessage, position_at
@@ -349,7 +349,7 @@ async def collect_batch(
     started_at = perf_counter()
     async for message in scan(replica, selection):
         scanned += 1
-        is_out_of_time = bool(selection.search) and perf_counter() - started_at > SEARCH_TIME_LIMIT_S
+        is_out_of_time = is_search_over(selection, scanned, started_at)
         if (
             len(messages) >= count
             or size >= MAX_BATCH_BYTES
