@@ -44,7 +44,7 @@ EARLY_FAILURE_S: Final = 2.0
 MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
 """The wait after a wasted delivery attempt. It doubles without progress, so that 20 attempts last for 12 days."""
 IDLE_AFTER_S: Final = 60.0
-"""A source that has delivered nothing for this long after the subscription is assumed to be empty."""
+"""A source that has answered polls, but delivered nothing, for this long after the subscription is empty."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -102,9 +102,11 @@ class Link(ABC):
         """The part of ``_delivered`` that an eviction has discarded."""
         self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
+        self._may_have_consumer = False
+        """True from sending ``basic.consume`` until ``basic.cancel-ok``, unlike ``consumer_tag``."""
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
-        self._subscribed_at = -inf
+        self._subscribed_at = self._polled_at = -inf
         self.safe_prefetch = MAX_PREFETCH
         """The prefetch to use. It is lowered after repeated failures, which use up delivery attempts."""
 
@@ -175,6 +177,7 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
+        self._may_have_consumer = True
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         self._subscribed_at = time.monotonic()
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
@@ -199,6 +202,7 @@ class Link(ABC):
         tag, self.consumer_tag = self.consumer_tag, None
         if tag is not None:
             await source.request(m.BasicCancel(tag), m.BasicCancelOk)
+            self._may_have_consumer = False
 
     def send_ack(self, source: Client, messages: Sequence[Message]) -> None:
         source.send(m.BasicAck(messages[-1].tag, multiple=True))
@@ -382,7 +386,7 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            is_interrupted = client.may_have_lost_message and not self._delivered
+            is_interrupted = client.may_have_lost_message and self._may_have_consumer and not self._delivered
             self._delay_subscription(handled, is_wasted=client.is_evicted or is_interrupted)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
@@ -392,19 +396,20 @@ class Link(ABC):
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = None
             self._uncommitted_acks = self._delivered = self._discarded = 0
-            self._has_redelivery = False
+            self._has_redelivery = self._may_have_consumer = False
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
     def _delay_subscription(self, handled: int, *, is_wasted: bool) -> None:
         """Postpone the next subscription if this one has used a delivery attempt without any benefit."""
-        now = time.monotonic()
-        was_idle = not self._delivered and self.consumer_tag and now - self._subscribed_at > IDLE_AFTER_S
+        # A poll's reply waits behind the deliveries, so the time in which a message was arriving does not count.
+        idle_s = self._polled_at - self._subscribed_at
+        was_idle = not self._delivered and self.consumer_tag and idle_s > IDLE_AFTER_S
         if handled or was_idle:
             self._resubscribe_delay_s = 0.0
         if is_wasted:
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
-            self._consume_at = now + self._resubscribe_delay_s
+            self._consume_at = time.monotonic() + self._resubscribe_delay_s
 
     def _is_held_by_alarm(self) -> bool:
         """Return whether another subscription could only waste another delivery attempt.
@@ -431,6 +436,7 @@ class Link(ABC):
                 _log.info("%s cannot read the length of its source: %r", self, error.text)
                 backlog = None
             self.row = replace(self.row, backlog=backlog)
+            self._polled_at = time.monotonic()
             self.on_source_polled()
             await asyncio.sleep(POLL_INTERVAL_S * (60 if backlog is None else 1))
 

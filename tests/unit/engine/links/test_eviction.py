@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from brokers.embedded.engine.core.accounting import ResourceAccount
+from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.links import link
@@ -37,7 +38,7 @@ class EvictedShovel(Shovel):
 
     def _open(self, uri: AmqpUri, *_: Any) -> Client:
         self.owner = self.host.memory.create_owner("/", "link")
-        return Client(asyncio.StreamReader(), Mock(), uri, self.owner)
+        return Client(asyncio.StreamReader(), Mock(drain=AsyncMock()), uri, self.owner)
 
     def transform(self, message: Any) -> bool:
         return not self.forwards
@@ -105,6 +106,13 @@ class InterruptedShovel(EvictedShovel):
     async def prepare_source(self, source: Client) -> str:
         self.attempts += 1
         self.last_error, self.is_stopping = self.row.error, self.attempts > DELIVERY_LIMIT
+        request = source.request
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        await self.consume(source, "a", 1, {})
+        if self.fault == "late reset":
+            self.now += 2 * link.IDLE_AFTER_S
+        if self.fault == "silence without heartbeats":
+            await request(m.BasicQos(), m.BasicQosOk)
         if self.fault == "silence":
             source._heartbeat_s = 1
             await source.wait_for_failure()
@@ -113,7 +121,7 @@ class InterruptedShovel(EvictedShovel):
         return "a"
 
 
-@pytest.mark.parametrize("fault", ["reset", "silence"])
+@pytest.mark.parametrize("fault", ["reset", "late reset", "silence", "silence without heartbeats"])
 def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -124,3 +132,43 @@ def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     assert shovel.now > 7 * 86_400
     assert shovel.safe_prefetch == 1
     assert f"; the link waits {2 ** (DELIVERY_LIMIT - 1)} s" in shovel.last_error
+
+
+def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shovel = EvictedShovel(monkeypatch, "link")
+    shovel.reconnect()
+
+    async def pass_time(delay_s: float) -> None:
+        shovel.now += delay_s
+        shovel.is_stopping = shovel.now > 2 * link.IDLE_AFTER_S
+
+    monkeypatch.setattr(asyncio, "sleep", pass_time)
+    source = AsyncMock()
+    asyncio.run(shovel.consume(source, "a", 1, {}))
+    asyncio.run(shovel._watch_backlog(source, "a"))
+    shovel._delay_subscription(0, is_wasted=True)
+    assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
+
+
+class UnsubscribedShovel(EvictedShovel):
+    """Has no consumer when its source falls silent, like a federated queue without demand."""
+
+    async def prepare_source(self, source: Client) -> str:
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        if self.fault == "canceled":
+            await self.consume(source, "a", 1, {})
+            await self.cancel(source)
+        source._heartbeat_s = 1
+        await source.wait_for_failure()
+
+
+@pytest.mark.parametrize("fault", ["never subscribed", "canceled"])
+def test_an_outage_without_a_consumer_causes_no_wait(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    shovel = UnsubscribedShovel(monkeypatch, fault)
+    for _ in range(3):
+        with pytest.raises(LinkError, match="missed heartbeats"):
+            asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
+    assert shovel.now == 0
