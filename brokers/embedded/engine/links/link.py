@@ -43,7 +43,7 @@ EARLY_FAILURE_S: Final = 2.0
 """If the source fails this soon after the subscription, its first message may be the cause."""
 MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
 """The wait after a wasted delivery attempt. It doubles without progress, so that 20 attempts last for 12 days."""
-IDLE_AFTER_S: Final = 60.0
+IDLE_AFTER_S: Final = 10.0
 """A source that has answered polls, but delivered nothing, for this long after the subscription is empty."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
@@ -386,8 +386,7 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            is_interrupted = client.may_have_lost_message and self._may_have_consumer and not self._delivered
-            self._delay_subscription(handled, is_wasted=client.is_evicted or is_interrupted)
+            self._delay_subscription(client, handled)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
             elif self._resubscribe_delay_s > MIN_RESUBSCRIBE_DELAY_S or (
@@ -400,14 +399,20 @@ class Link(ABC):
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
-    def _delay_subscription(self, handled: int, *, is_wasted: bool) -> None:
-        """Postpone the next subscription if this one has used a delivery attempt without any benefit."""
+    def _delay_subscription(self, source: Client, handled: int) -> None:
+        """Postpone the next subscription if this one may have used a delivery attempt without any benefit.
+
+        The link cannot know what the source has sent, so the cause of the failure does not matter.
+        """
         # A poll's reply waits behind the deliveries, so the time in which a message was arriving does not count.
         idle_s = self._polled_at - self._subscribed_at
         was_idle = not self._delivered and self.consumer_tag and idle_s > IDLE_AFTER_S
-        if handled or was_idle:
+        is_healthy = handled or was_idle
+        # A consume that the source has refused or not yet answered uses no attempt, but its reply can be lost.
+        has_subscribed = self.consumer_tag or (self._may_have_consumer and source.may_have_lost_message)
+        if is_healthy:
             self._resubscribe_delay_s = 0.0
-        if is_wasted:
+        if source.is_evicted or (has_subscribed and not is_healthy):
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
             self._consume_at = time.monotonic() + self._resubscribe_delay_s
 

@@ -116,12 +116,15 @@ class InterruptedShovel(EvictedShovel):
         if self.fault == "silence":
             source._heartbeat_s = 1
             await source.wait_for_failure()
-        await source._handle_input(DELIVERY[:1000])
+        if self.fault != "reset before the first byte":
+            await source._handle_input(DELIVERY[:1000])
         source.abort("connection reset")
         return "a"
 
 
-@pytest.mark.parametrize("fault", ["reset", "late reset", "silence", "silence without heartbeats"])
+@pytest.mark.parametrize(
+    "fault", ["reset", "reset before the first byte", "late reset", "silence", "silence without heartbeats"]
+)
 def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
     monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -148,7 +151,7 @@ def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
     source = AsyncMock()
     asyncio.run(shovel.consume(source, "a", 1, {}))
     asyncio.run(shovel._watch_backlog(source, "a"))
-    shovel._delay_subscription(0, is_wasted=True)
+    shovel._delay_subscription(Mock(is_evicted=True), 0)
     assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
 
 
