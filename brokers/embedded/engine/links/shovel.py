@@ -173,7 +173,8 @@ class Shovel(Link):
             arguments[OFFSET_ARGUMENT] = self.checkpoint["offset"] if is_intact else "first"
         elif "since" in self.checkpoint:
             arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
-        elif self._is_stream and arguments.get(OFFSET_ARGUMENT, "next") == "next":
+        elif self._is_stream and arguments.setdefault(OFFSET_ARGUMENT, "next") == "next":
+            # The argument must be explicit, because ``consume`` recognizes a stream by it.
             await self._update_checkpoint(since=int(time.time()))
         if self._quota:
             await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
