@@ -21,6 +21,8 @@ from brokers.embedded.engine.core.queue.arguments import EXACT_COUNT
 from brokers.embedded.engine.node.pacing import Pacer
 
 REPLY_TIMEOUT_S: Final = 30
+TCP_TIMEOUT_S: Final = 1000
+"""Linux closes a connection whose data is not acknowledged within about this time (``tcp_retries2``)."""
 CHUNK_BYTES: Final = 256 << 10
 """The size of one read or write."""
 PAUSED_BYTES: Final = 3 * CHUNK_BYTES
@@ -110,6 +112,11 @@ class Client:
     @property
     def can_publish(self) -> bool:
         return not (self.unsent or self.blocked_reason or self.error)
+
+    @property
+    def peer_timeout_s(self) -> int:
+        """The max time until the broker notices that this connection is lost. RabbitMQ needs three heartbeats."""
+        return min(3 * self._heartbeat_s or TCP_TIMEOUT_S, TCP_TIMEOUT_S)
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run ``work`` for as long as the connection lasts. If it raises an exception, the connection fails."""

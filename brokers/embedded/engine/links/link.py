@@ -107,6 +107,8 @@ class Link(ABC):
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
         self._subscribed_at = self._polled_at = -inf
+        self._requeued_at = -inf
+        """The time by which the source has requeued the deliveries of all broken connections."""
         self.safe_prefetch = MAX_PREFETCH
         """The prefetch to use. It is lowered after repeated failures, which use up delivery attempts."""
 
@@ -407,7 +409,8 @@ class Link(ABC):
         # A poll's reply waits behind the deliveries, so the time in which a message was arriving does not count.
         idle_s = self._polled_at - self._subscribed_at
         was_idle = not self._delivered and self.consumer_tag and idle_s > IDLE_AFTER_S
-        is_healthy = handled or was_idle
+        # While the source holds the message that broke an earlier connection, a new one only seems to work.
+        is_healthy = (handled or was_idle) and max(self._subscribed_at, self._polled_at) >= self._requeued_at
         # A consume that the source has refused or not yet answered uses no attempt, but its reply can be lost.
         has_subscribed = self.consumer_tag or (self._may_have_consumer and source.may_have_lost_message)
         if is_healthy:
@@ -415,6 +418,8 @@ class Link(ABC):
         if source.is_evicted or (has_subscribed and not is_healthy):
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
             self._consume_at = time.monotonic() + self._resubscribe_delay_s
+        if has_subscribed and source.may_have_lost_message and not source.is_evicted:
+            self._requeued_at = time.monotonic() + source.peer_timeout_s
 
     def _is_held_by_alarm(self) -> bool:
         """Return whether another subscription could only waste another delivery attempt.

@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.links import link
-from brokers.embedded.engine.links.client import Client, LinkError
+from brokers.embedded.engine.links.client import REPLY_TIMEOUT_S, Client, LinkError
 from brokers.embedded.engine.links.shovel import Shovel, find_shovels
 from tests.unit.engine.links.test_slow_network import DELIVERY
 
@@ -175,3 +175,33 @@ def test_an_outage_without_a_consumer_causes_no_wait(monkeypatch: pytest.MonkeyP
         with pytest.raises(LinkError, match="missed heartbeats"):
             asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
     assert shovel.now == 0
+
+
+class DroppedShovel(EvictedShovel):
+    """Each connection is dropped at the same message, which the source holds until its own heartbeat timeout."""
+
+    HEARTBEAT_S = 60
+    requeued_at = 0.0
+
+    async def prepare_source(self, source: Client) -> str:
+        self.attempts += 1
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        await self.consume(source, "a", 1, {})
+        if self.now < self.requeued_at:
+            self._delivered = int(self.fault == "busy")
+            self.now = self._polled_at = self.requeued_at
+        self.requeued_at = self.now + 2 * self.HEARTBEAT_S
+        self.now += REPLY_TIMEOUT_S
+        source._heartbeat_s, source.may_have_lost_message = self.HEARTBEAT_S, True
+        raise LinkError("the broker did not reply")
+
+
+@pytest.mark.parametrize("source", ["idle", "busy"])
+def test_progress_does_not_reset_the_delay_while_the_source_holds_a_dropped_connection(
+    monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    shovel = DroppedShovel(monkeypatch, source)
+    while shovel.attempts <= DELIVERY_LIMIT:
+        with pytest.raises(LinkError, match="did not reply"):
+            asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
+    assert shovel.now > 7 * 86_400
