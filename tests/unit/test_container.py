@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -58,6 +59,26 @@ def test_an_upgrade_does_not_open_guest_in_a_cluster(tmp_path: Path, is_upgraded
             (folder / FOUNDING_FORMAT_FILE).unlink()
         formation._review_remote_guest(tmp_path)
         assert os.environ.get("MQ_LOOPBACK_USERS") == (None if is_upgraded else "none")
+
+
+def test_settings_are_read_without_access_to_the_data(tmp_path: Path) -> None:
+    """The entry point reads them as root, which may lack CAP_DAC_OVERRIDE."""
+    environment = {
+        "MQ_CONTAINER": "yes",
+        "RABBITMQ_ERLANG_COOKIE": "cookie",
+        "RABBITMQ_SERVER_START_ARGS": "-rabbit cluster_nodes [rabbit@a,rabbit@b] -proto_dist inet_tls",
+    }
+    stat = os.stat
+
+    def stat_outside_the_data(path: Path, **options: Any) -> os.stat_result:
+        if tmp_path in Path(path).parents:
+            raise PermissionError(path)
+        return stat(path, **options)
+
+    with patch("os.stat", stat_outside_the_data):
+        configuration = rabbitmq_conf.load(environment, tmp_path)
+    assert "MQ_LOOPBACK_USERS" not in configuration.settings
+    assert "MQ_ACCEPT_COOKIE=yes" in "".join(configuration.errors)
 
 
 def test_a_mounted_configuration_directory_restricts_guest_in_a_cluster(tmp_path: Path) -> None:

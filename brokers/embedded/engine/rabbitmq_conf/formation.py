@@ -188,7 +188,7 @@ def protect_cookie(
     problem = "is not enforced, so the Erlang cookie alone would give full access"
     if env.MQ_PEERS or "MQ_PEERS" in derived:
         remedy = "Use a random cookie, restrict the port with MQ_CLUSTER_LISTEN, and set MQ_ACCEPT_COOKIE=yes"
-        if not ClusterConfig.path(home).exists():
+        if not os.path.exists(ClusterConfig.path(home)):  # Path.exists raises if root may not enter home.
             raise ConfigError(f"{entry} {problem}. {remedy}")
         context.warn(entry, f"{problem}. {remedy}")
     elif env.MQ_CONTAINER and env.MQ_ACCEPT_COOKIE is None:

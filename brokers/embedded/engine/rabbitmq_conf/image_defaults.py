@@ -51,8 +51,15 @@ def default_variables(env: Environment, derived: Mapping[str, str], home: Path) 
     )
     is_single_guest_node = is_default_guest and "MQ_PEERS" not in configured  # Release 0.9 always allowed it.
     # An upgrade must not open the guest of a cluster that release 0.9 has founded.
-    cluster_file = ClusterConfig.path(home)
-    is_new_data = cluster_file.with_name(FOUNDING_FORMAT_FILE).exists() or not cluster_file.exists()
-    if is_single_guest_node or (is_new_data and may_have_guest and not is_hidden and not env.MQ_PEERS):
+    if is_single_guest_node or (_is_new_data(home) and may_have_guest and not is_hidden and not env.MQ_PEERS):
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}
+
+
+def _is_new_data(home: Path) -> bool:
+    cluster_file = ClusterConfig.path(home)
+    try:
+        return cluster_file.with_name(FOUNDING_FORMAT_FILE).exists() or not cluster_file.exists()
+    except PermissionError:
+        # The entry point reads the settings as root, which cannot enter the data without CAP_DAC_OVERRIDE.
+        return False
