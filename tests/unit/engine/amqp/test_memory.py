@@ -8,8 +8,8 @@ import pytest
 
 from brokers.embedded.engine.core.accounting import RESERVATION_TTL_CHECKS, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
-from brokers.embedded.engine.core.amqp.connection import READ_GRACE_S
 from brokers.embedded.engine.core.amqp.frames import frame, method_frame
+from brokers.embedded.engine.core.amqp.limits import READ_GRACE_S
 from tests.unit.engine.amqp.recording import Client, open_client, publish
 
 MIB = 1 << 20
