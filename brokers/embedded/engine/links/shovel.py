@@ -41,6 +41,7 @@ from brokers.embedded.engine.core.metadata.parameters import (
     stream_copy_key,
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.arguments import parse_age
 from brokers.embedded.engine.core.queue_protocol.stream import CURSOR_ARGUMENT, OFFSET_ARGUMENT
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, get_delay_ms
 from brokers.embedded.engine.links.client import Client, LinkError, PermanentLinkError
@@ -88,7 +89,9 @@ class Shovel(Link):
     The checkpoint has these keys:
 
     - ``source``, ``uris``, ``limit``: the settings that the progress belongs to.
-    - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) replaces ``next``.
+    - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) replaces ``next``,
+      ``last`` or an age.
+    - ``former_stream``: the ``source`` and ``uris`` of a stream that was replaced by a queue of another type.
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
       the checksum of a delivered message.
     - ``is_restored``: the shovel was created from a backup, and has not run since.
@@ -176,8 +179,14 @@ class Shovel(Link):
         elif self._is_stream and arguments.setdefault(OFFSET_ARGUMENT, "next") == "next":
             # The argument must be explicit, because ``consume`` recognizes a stream by it.
             await self._update_checkpoint(since=int(time.time()))
+        start, now = arguments.get(OFFSET_ARGUMENT), int(time.time())
+        if isinstance(start, str) and (age_ms := parse_age(start)):
+            await self._update_checkpoint(since=max(0, now - age_ms // 1000))
         if self._quota:
             await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
+        if start == "last":
+            # The last message is older than this time, so a refused subscription must be repeated with "last".
+            await self._update_checkpoint(since=now)
         if self._is_checkpointed:
             source.spawn(lambda: self._run_checkpoint_loop(source))
         return queue
@@ -262,8 +271,14 @@ class Shovel(Link):
         """Continue from the checkpoint, unless an edit has changed the source or the limit."""
         shovel, saved, limit = self._shovel, self.checkpoint, self._shovel.src_delete_after
         progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
+        stream = self._describe_source() | {"source": [self._queue, None, True]}
+        if not self._is_stream and has_same_source(saved.get("former_stream", saved), stream):
+            # The shovel declares a deleted stream as a queue, which the user may then replace with a stream again.
+            progress["former_stream"] = stream
         if self._is_checkpointed:
             origin, start = self._describe_source(), shovel.src_consumer_args.get(OFFSET_ARGUMENT)
+            if has_same_source(saved.get("former_stream", {}), origin):
+                progress["since"] = 0
             if "is_restored" in saved and self._is_stream and isinstance(start, str | None):
                 progress["since"] = 0  # A start that is relative to the present would skip messages.
             if has_same_source(saved, origin):
