@@ -76,6 +76,8 @@ class Client:
         self._owner.evict = self._abort_for_memory
         self._owner.resize(CLIENT_BYTES)
         self.is_awaiting_memory = self.is_evicted = False
+        self.has_fallen_silent = False
+        """True if the connection has failed without being closed, so that the broker may not have noticed."""
         self.may_have_lost_message = False
         """True if the connection has failed while a message was arriving, or has fallen silent."""
         self.on_abort: Callable[[], None] = lambda: None
@@ -135,7 +137,7 @@ class Client:
         self.error = self.error or reason
         self._transport.abort()
         self._owner.resize(0)
-        self.may_have_lost_message |= self._frames.has_partial_message
+        self.may_have_lost_message |= self._frames.has_partial_message or self.has_fallen_silent
         self._frames = FrameReader()
         self.unsent.clear()
         on_abort, self.on_abort = self.on_abort, lambda: None
@@ -314,9 +316,9 @@ class Client:
                 self._silent_s += step_s
                 self._reply_wait_s += 0 if self.blocked_reason else step_s
             if 0 < 2 * self._heartbeat_s < self._silent_s:
-                self.may_have_lost_message = True  # Some networks drop only large packets.
+                self.has_fallen_silent = True  # Some networks drop only large packets.
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
                 # With rare or no heartbeats, this timeout is the first to notice a silent connection.
-                self.may_have_lost_message |= self._silent_s >= self._reply_wait_s
+                self.has_fallen_silent = self._silent_s >= self._reply_wait_s
                 raise LinkError(f"the broker did not reply within {REPLY_TIMEOUT_S} s")

@@ -418,7 +418,7 @@ class Link(ABC):
         if source.is_evicted or (has_subscribed and not is_healthy):
             self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
             self._consume_at = time.monotonic() + self._resubscribe_delay_s
-        if has_subscribed and source.may_have_lost_message and not source.is_evicted:
+        if has_subscribed and source.has_fallen_silent:
             self._requeued_at = time.monotonic() + source.peer_timeout_s
 
     def _is_held_by_alarm(self) -> bool:

@@ -151,7 +151,7 @@ def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
     source = AsyncMock()
     asyncio.run(shovel.consume(source, "a", 1, {}))
     asyncio.run(shovel._watch_backlog(source, "a"))
-    shovel._delay_subscription(Mock(is_evicted=True), 0)
+    shovel._delay_subscription(Mock(is_evicted=True, has_fallen_silent=False), 0)
     assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
 
 
@@ -192,7 +192,7 @@ class DroppedShovel(EvictedShovel):
             self.now = self._polled_at = self.requeued_at
         self.requeued_at = self.now + 2 * self.HEARTBEAT_S
         self.now += REPLY_TIMEOUT_S
-        source._heartbeat_s, source.may_have_lost_message = self.HEARTBEAT_S, True
+        source._heartbeat_s, source.has_fallen_silent = self.HEARTBEAT_S, True
         raise LinkError("the broker did not reply")
 
 
@@ -205,3 +205,25 @@ def test_progress_does_not_reset_the_delay_while_the_source_holds_a_dropped_conn
         with pytest.raises(LinkError, match="did not reply"):
             asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
     assert shovel.now > 7 * 86_400
+
+
+class FlappingShovel(EvictedShovel):
+    """Forwards a message on each connection, which is then closed within the next message."""
+
+    async def prepare_source(self, source: Client) -> str:
+        source.request = AsyncMock()  # type: ignore[method-assign]
+        await self.consume(source, "a", 1, {})
+        self._delivered = 1
+        await source._handle_input(DELIVERY[:1000])
+        source.abort("the broker closed the connection")
+        return "a"
+
+
+def test_a_link_that_makes_progress_between_closed_connections_does_not_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    shovel = FlappingShovel(monkeypatch, "closed")
+    for _ in range(5):
+        with pytest.raises(LinkError, match="closed"):
+            asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
+    assert shovel.now == 0
