@@ -16,7 +16,7 @@ from brokers.embedded.engine.links.shovel import CHECKPOINT_INTERVAL_S
 from tests.cluster.clients import get
 from tests.cluster.harness import Cluster, free_port
 from tests.cluster.shovels import FULL_AT_TWO, PREFETCH, Queue, Scenarios, Shovel, uri_of
-from tests.cluster.standby.test_review import follow, status, wait_for_round
+from tests.cluster.standby.test_review import follow, start_switchover, status, wait_for_round
 from tests.timeouts import WAIT_TIMEOUT_S, until
 
 
@@ -146,7 +146,7 @@ def test_copy_of_a_stream_continues_after_a_switchover(
     follow(primary, standby)
     wait_for_round(standby)
     copy.source.publish([3, 4])
-    standby.control.send(api.StandbySwitchover(status(standby).epoch))
+    start_switchover(primary)
     until(lambda: status(standby).role == "primary", "the standby is the primary")
     copy.host, destination.port = standby, standby.node("node1").amqp
     copy.pause(False)
@@ -459,7 +459,7 @@ def test_standby_resumes_a_stream_after_a_switchover(make_cluster: Callable[...,
     until(lambda: (row := shovel.wait_for("running")).forwarded and not row.unacked, "the progress is saved")
     wait_for_round(standby)
     assert [row.state for row in standby.control.send(api.ListLinks())] == ["stopped"]
-    standby.control.send(api.StandbySwitchover(status(standby).epoch))
+    start_switchover(primary)
     shovel.host = standby
     shovel.source.port = shovel.destination.port = standby.node("node1").amqp
     shovel.wait_for("running")

@@ -43,6 +43,12 @@ def wait_for_round(standby: Cluster) -> None:
     standby.wait_for(is_synced, "a complete round")
 
 
+def start_switchover(primary: Cluster) -> None:
+    """Start a switchover once the primary, which decides on it, has learned that the standby is ready."""
+    primary.wait_for(lambda: not status(primary).progress.promotion_blocker, "a standby that is ready")
+    primary.control.send(api.StandbySwitchover(status(primary).epoch))
+
+
 def publish(site: Cluster, queue: str, count: int = 1) -> None:
     with channel_on(site, "node1") as channel:
         channel.confirm_delivery()
