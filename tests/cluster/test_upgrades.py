@@ -23,6 +23,7 @@ from brokers.framework.operations.base import Job
 from tests.bench.rawclient import RawClient
 from tests.cluster.harness import Cluster
 from tests.cluster.next_release import create_next_release
+from tests.cluster.standby.test_review import start_switchover, wait_until_promotable
 from tests.cluster.traffic import Traffic
 
 
@@ -114,11 +115,6 @@ def test_upgrade_loses_nothing_and_can_be_rolled_back(
 def test_sites_replicate_between_two_releases_and_raise_their_formats_together(
     tmp_path: Path, next_release: Path
 ) -> None:
-    def wait_until_promotable(primary: Cluster) -> None:
-        primary.wait_for(
-            lambda: primary.control.send(api.StandbyStatus()).promotable, "the standby is in sync"
-        )
-
     with (
         MixedVersionCluster(tmp_path / "a", 1).start() as first,
         MixedVersionCluster(tmp_path / "b", 1).start() as second,
@@ -126,8 +122,7 @@ def test_sites_replicate_between_two_releases_and_raise_their_formats_together(
         RawClient(first.node("node1").amqp).declare("orders")
         second.control.send(api.StandbyFollow(first.control.send(api.StandbyInvite())["invitation"]))
         first.restart_from(next_release)
-        wait_until_promotable(first)
-        first.control.send(api.StandbySwitchover(first.control.send(api.StandbyStatus()).epoch))
+        start_switchover(first)
         second.wait_for(
             lambda: second.control.send(api.StandbyStatus()).is_active, "the old release is the primary"
         )

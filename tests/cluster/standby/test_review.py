@@ -43,9 +43,13 @@ def wait_for_round(standby: Cluster) -> None:
     standby.wait_for(is_synced, "a complete round")
 
 
+def wait_until_promotable(primary: Cluster) -> None:
+    primary.wait_for(lambda: status(primary).promotable, "the standby is in sync")
+
+
 def start_switchover(primary: Cluster) -> None:
     """Start a switchover once the primary, which decides on it, has learned that the standby is ready."""
-    primary.wait_for(lambda: not status(primary).progress.promotion_blocker, "a standby that is ready")
+    wait_until_promotable(primary)
     primary.control.send(api.StandbySwitchover(status(primary).epoch))
 
 
