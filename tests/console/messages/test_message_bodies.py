@@ -73,7 +73,7 @@ def test_typed_headers_and_timestamps_are_formatted(viewer: Client, fake: FakeCl
     }
     stored_message = message(
         0,
-        gzip.compress(TEXT),
+        gzip.compress(TEXT, mtime=0),  # The hex view shows the time, and one of its bytes could be a "$".
         headers=headers,
         properties={"timestamp": 1_700_000_000, "content_encoding": "gzip"},
     )
