@@ -31,6 +31,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
         "cannot reach amqp://app:planted@mq:5672/shop?password=planted",
         "connection 1 closed: closed by client: 541 invalid order planted",
         "s3://key:planted/planted@planted@bucket/path",
+        "MQ_CONSOLE_URL=app:planted@mq:80",
         "cut off at postgres://app:planted",
         "POST https://hooks.example.org/services/planted failed",
         "fatal error: ValueError(b'it\\'s planted')",

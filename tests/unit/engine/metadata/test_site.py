@@ -307,6 +307,15 @@ def test_primary_is_promotable_only_with_a_recovery_point(
     assert (progress.promotion_blocker, recovery_point_s is None) == (blocker, bool(blocker))
 
 
+@pytest.mark.parametrize("committed_at", [0, 1_700_000_000_000])
+def test_standby_has_a_recovery_point_only_after_its_first_sync_is_committed(committed_at: int) -> None:
+    metadata = new_site(role="standby", key="key", epoch=1, synced_at=committed_at)
+    api = SiteApi(MagicMock(metadata=metadata), MagicMock(), Mock(), Mock())
+    api._follower = Mock(progress=ReplicationProgress(), synced_at=0.0)
+    _, recovery_point_s = api._progress()
+    assert (recovery_point_s is not None) == bool(committed_at)
+
+
 @pytest.mark.parametrize(
     ("role", "other_formats", "limit"),
     [
