@@ -171,6 +171,8 @@ class Shovel(Link):
         self._expected_offset = self.checkpoint.get("offset", 0)
         if self._is_stream and source.is_mqconsole:
             arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
+        # Messages are stamped by the cluster's clock, which lags for a long time after a step of the system clock.
+        now = self.host.queues.clock() // 1000 if source.is_local else int(time.time())
         if "offset" in self.checkpoint:
             is_intact = not self.checkpoint.get("last") or await self._has_last_message(source, arguments)
             arguments[OFFSET_ARGUMENT] = self.checkpoint["offset"] if is_intact else "first"
@@ -178,8 +180,8 @@ class Shovel(Link):
             arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
         elif self._is_stream and arguments.setdefault(OFFSET_ARGUMENT, "next") == "next":
             # The argument must be explicit, because ``consume`` recognizes a stream by it.
-            await self._update_checkpoint(since=int(time.time()))
-        start, now = arguments.get(OFFSET_ARGUMENT), int(time.time())
+            await self._update_checkpoint(since=now)
+        start = arguments.get(OFFSET_ARGUMENT)
         if isinstance(start, str) and (age_ms := parse_age(start)):
             await self._update_checkpoint(since=max(0, now - age_ms // 1000))
         if self._quota:

@@ -41,6 +41,7 @@ def subscribe(
     [spec] = find_shovels(Mock(parameters={"s": Parameter("/", "shovel", "s", value | arguments)}))
     host = MagicMock(commit=AsyncMock())
     host.metadata.state.queue.return_value.type = queue_type
+    host.queues.clock.return_value = 1_000_000
     shovel = Shovel(host, spec)
     shovel.checkpoint = checkpoint
     source = AsyncMock(spawn=Mock())
@@ -50,7 +51,8 @@ def subscribe(
 
 @pytest.mark.parametrize(("start", "since"), [("next", 1000), ("last", 1000), ("1m", 940)])
 def test_a_relative_start_does_not_move_before_the_first_delivery(start: str, since: int) -> None:
-    with patch("time.time", return_value=1000):
+    # The cluster's clock does not follow a step of the system clock.
+    with patch("time.time", return_value=4600):
         offset, checkpoint = subscribe({}, start=start)
     assert offset == start
     offset, _ = subscribe(checkpoint, start=start)
