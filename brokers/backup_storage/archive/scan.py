@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import struct
 import time
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
@@ -33,6 +35,9 @@ VERIFIED_BYTES_PER_S: Final = 512 << 10
 MIN_READ_COST_BYTES: Final = 16 << 10
 """A smaller read counts as this many bytes, which limits the number of requests."""
 MAX_BURST_S: Final = 10.0
+PATH_HASH: Final = struct.Struct("<q")
+FILE_RECORD: Final = struct.Struct("<qq")
+"""The hash of a file's path, and its size. Hashes differ between processes, so a record is never stored."""
 
 T = TypeVar("T")
 
@@ -75,6 +80,42 @@ class _Damage:
         return not has_definitions or bool(self.affected_groups(archived_logs))
 
 
+class _Listing:
+    """The sizes of the store's files, in one ``FILE_RECORD`` for each file.
+
+    Each round can add a file for the whole retention period, and a dict of paths needs 120 bytes for each. If
+    the hashes of two paths collide, the checksums still reveal any damage.
+    """
+
+    def __init__(self) -> None:
+        self._buckets: defaultdict[int, bytearray] = defaultdict(bytearray)
+        """The records by their first byte."""
+        self.count = 0
+
+    def add(self, path: str, size: int) -> None:
+        record = FILE_RECORD.pack(hash(path), size)
+        self._buckets[record[0]] += record
+        self.count += 1
+
+    def get_size(self, path: str) -> int | None:
+        key = PATH_HASH.pack(hash(path))
+        bucket = self._buckets[key[0]]
+        offset = bucket.find(key)
+        return None if offset < 0 or offset % FILE_RECORD.size else FILE_RECORD.unpack_from(bucket, offset)[1]
+
+    def select(self, paths: Iterable[str]) -> bytes:
+        """Return the records of the ``paths`` that are listed."""
+        sizes = ((path, self.get_size(path)) for path in paths)
+        return b"".join(FILE_RECORD.pack(hash(path), size) for path, size in sizes if size is not None)
+
+    def has_all(self, records: bytes) -> bool:
+        """Return whether the files that an earlier listing has selected are listed with the same sizes."""
+        return all(
+            records[offset : offset + FILE_RECORD.size] in self._buckets[records[offset]]
+            for offset in range(0, len(records), FILE_RECORD.size)
+        )
+
+
 def _read_or_none(read: Callable[[], T]) -> T | None:
     """Return the result of ``read``, or None if a file is missing, corrupt or unreadable."""
     try:
@@ -92,8 +133,8 @@ class IntegrityScan:
     def __init__(self, store: ArchiveStore, keys: Keys, manifest: ManifestWriter) -> None:
         self._store, self._keys, self._manifest = store, keys, manifest
         self._name = manifest.head.archive
-        self._sizes: dict[int, dict[str, int]] = {}
-        """The expected file sizes of the closed segments that have been read."""
+        self._sizes: dict[int, bytes] = {}
+        """The expected file records of the closed segments that have been read."""
         self._base_files: dict[File, list[File]] = {}
         self._known: set[tuple[int, str]] = set()
         """The damaged files, with their segments, that have been handled."""
@@ -123,32 +164,32 @@ class IntegrityScan:
 
     def _compare_sizes(self) -> Iterator[None]:
         while True:
-            head, listed = self._manifest.head, {}
+            head, listed = self._manifest.head, _Listing()
             for path, size in self._store.walk(self._name):
-                listed[path] = size
+                listed.add(path, size)
                 yield
             # The files of the other segments change with every round, or with retention.
             self._sizes = {number: sizes for number, sizes in self._sizes.items() if number > head.pivot}
             self._base_files = {
-                file: parts for file, parts in self._base_files.items() if file.path in listed
+                file: parts
+                for file, parts in self._base_files.items()
+                if listed.get_size(file.path) is not None
             }
             for number in self._segments():
                 yield
                 # The rounds that were written during the listing, or merged since, are left to the next one.
                 if number >= head.segment and head.segment != self._manifest.head.segment:
                     continue
-                sizes = self._sizes.get(number)
-                if sizes is not None and all(listed.get(path) == size for path, size in sizes.items()):
+                if number in self._sizes and listed.has_all(self._sizes[number]):
                     continue
                 extents = self._extents(number)
                 sizes = {extent.path: extent.offset + extent.size for extent in extents}
                 for extent in extents:
-                    if extent.moment <= head.moment and listed.get(extent.path) != sizes[extent.path]:
+                    if extent.moment <= head.moment and listed.get_size(extent.path) != sizes[extent.path]:
                         self._verify(number, extent)  # the listing may be older than the file
                 if number < head.segment:
-                    paths = (segment_path(number), *sizes)
-                    self._sizes[number] = {path: listed[path] for path in paths if path in listed}
-            interval_s = max(MIN_LISTING_INTERVAL_S, len(listed) / LISTED_FILES_PER_S)
+                    self._sizes[number] = listed.select((segment_path(number), *sizes))
+            interval_s = max(MIN_LISTING_INTERVAL_S, listed.count / LISTED_FILES_PER_S)
             self._next_listing_at = time.monotonic() + interval_s
             yield
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import itertools
 import os
 import random
@@ -936,6 +937,50 @@ def test_the_integrity_scan_lists_the_store_in_time_slices(
     started_at = harness.clock.now
     harness.archiver.write_round(harness.settings)
     assert 0 < harness.clock.now - started_at < 1
+
+
+def count_definitions_paths(archiver: Archiver) -> int:
+    """Count the paths of definitions files that ``archiver`` retains in memory."""
+    seen: dict[int, object] = {}
+    pending: list[object] = [archiver]
+    while pending:
+        item = pending.pop()
+        if id(item) not in seen and not callable(item):  # Classes and functions refer to whole modules.
+            seen[id(item)] = item
+            pending += [*item, *item.values()] if isinstance(item, dict) else gc.get_referents(item)
+    return sum(isinstance(item, str) and item.startswith("definitions/0") for item in seen.values())
+
+
+def test_the_archiver_does_not_retain_the_path_of_every_file(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    counts = []
+    for number in range(30):
+        harness.logs.declare(f"q{number}")
+        harness.round()
+        harness.logs.delete(f"q{number}")
+        counts.append(count_definitions_paths(harness.archiver))
+    assert len(harness.store.list_folder(ARCHIVE_NAME, "definitions")) == 30
+    assert 0 < max(counts[15:]) <= max(counts[:15])
+
+
+@pytest.mark.parametrize("fault", ["deleted", "truncated"])
+def test_the_listing_reveals_damage_in_a_segment_that_it_has_compared_before(
+    harness: ArchiverHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 3)
+    monkeypatch.setattr(scan.IntegrityScan, "_verify_checksums", lambda _scan: itertools.repeat(1 << 30))
+    harness.restart()
+    for number in range(10):
+        harness.logs.declare(f"q{number}")
+        assert not harness.round().gaps
+    path = tmp_path / "store" / ARCHIVE_NAME / f"definitions/{5:010}.json.zst"
+    if fault == "deleted":
+        path.unlink()
+    else:
+        path.write_bytes(path.read_bytes()[:-1])
+    assert {gap.reason for gap in harness.round().gaps} == {"damage"}
 
 
 def limit_disk(monkeypatch: pytest.MonkeyPatch, folder: Path, total: int) -> None:
