@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -79,6 +81,14 @@ def start(podman: Podman, image: str, host: str, script: str = "", *options: str
     return podman.start(host, image, *command, env=COOKIE | env, options=[f"--hostname={host}", *options])
 
 
+def signal_supervisors(number: signal.Signals, *nodes: Container) -> None:
+    """Signal the child of each container's init process. ``podman kill`` would stop only that init process."""
+    for node in nodes:
+        init_pid = node.inspect()["State"]["Pid"]
+        supervisor_pid, *_ = Path(f"/proc/{init_pid}/task/{init_pid}/children").read_text().split()
+        os.kill(int(supervisor_pid), number)
+
+
 def wait_for_voters(node: Container, count: int) -> None:
     def has_voters() -> bool:
         result = node.exec("rabbitmq-queues", "quorum_status", "orders", "--formatter=json", check=False)
@@ -129,11 +139,11 @@ def test_a_node_that_lost_its_volume_joins_again_when_its_messages_were_consumed
     second.exec("python", "-c", PUBLISH_SCRIPT)
     wait_for_voters(second, 3)
     seed.remove()
-    podman.run("kill", "--signal=STOP", "mq2", "mq3")  # This stops only their supervisors.
+    signal_supervisors(signal.SIGSTOP, second, third)  # They would ask the new node to join at once.
     seed = start(podman, image, "mq1", MQ_CONSOLE_MODE="off")
     seed.wait_for_log(READY)
     seed.exec("python", "-c", PUBLISH_SCRIPT)
-    podman.run("kill", "--signal=CONT", "mq2", "mq3")
+    signal_supervisors(signal.SIGCONT, second, third)
     second.wait_for_log("holds messages in queue 'orders'")
     assert seed.exec("python", "-c", DRAIN_SCRIPT).stdout.split() == MESSAGES
     wait_for_voters(seed, 3)
