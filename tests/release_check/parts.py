@@ -84,7 +84,14 @@ FOLDERS: Final = (
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
     Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*")),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
-    Folder("kubernetes", ("containers/test_kubernetes.py",), (*DEPLOYMENT, *DOCUMENTATION), needs=IMAGE_PART),
+    # Five brokers and a control plane miss their liveness probes if they share two cores with other parts.
+    Folder(
+        "kubernetes",
+        ("containers/test_kubernetes.py",),
+        (*DEPLOYMENT, *DOCUMENTATION),
+        needs=IMAGE_PART,
+        runs_alone=True,
+    ),
     Folder(
         "compose-upgrade",
         ("containers/test_compose_upgrade.py",),
