@@ -126,6 +126,7 @@ OUTSIDE_THE_SCHEMA: Final = {
     "RabbitMQ's JSON": ("core.links.definitions", "core.messages.table_values"),
     "text for users": ("control.celery_tasks", "control.definitions", "json_log", "supervisor.logs"),
     "only compared or hashed": (
+        "backup_storage.archive.scan",
         "control.dead_letter_causes",
         "core.messages.search",
         "node.cluster.provisioning",
