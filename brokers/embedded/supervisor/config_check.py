@@ -30,7 +30,8 @@ from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
-_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:).*(?=@)")
+_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:|^[^/:]*:(?!//)).*(?=@)")
+"""Also matches in a URL that lacks its scheme."""
 _URL_QUERY: Final = re.compile(r"\?[^?=]*=.*")
 
 

@@ -33,8 +33,6 @@ _QUOTED: Final = re.compile(
 _URL: Final = re.compile(
     r"://(?:\S{0,512}@)?(?P<host>\[[\w:]+\]|[\w.-]*)(?P<port>:\d+\b)?(?P<rest>[^\s'\"]*)"
 )
-_PASSWORD: Final = re.compile(r":\S{1,512}@")
-"""Matches the password of a URL that lacks its scheme."""
 _LONG_WORD: Final = re.compile(r"[\w+=-]{24,}")
 _IDENTIFIER: Final = re.compile(r"[a-z_-]+(=\d*)?|[A-Z_]+")
 _TRACEBACK_PART: Final = re.compile(
@@ -56,7 +54,6 @@ def redact(line: str, secrets: Collection[str]) -> str:
     )
     line = _UNSAFE_REST.sub(" [omitted]", escape(line))
     line = _URL.sub(lambda url: f"://{url['host']}{url['port'] or ''}{url['rest'] and '/' + MASK}", line)
-    line = _PASSWORD.sub(f":{MASK}@", line)
     return _LONG_WORD.sub(lambda word: word[0] if _IDENTIFIER.fullmatch(word[0]) else MASK, line)
 
 
