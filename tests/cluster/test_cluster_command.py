@@ -206,6 +206,20 @@ def test_crash_looping_node_is_reported_with_its_log(command: ClusterCommand) ->
     assert HomeLock.holder(command.home) is None
 
 
+@pytest.mark.extended
+def test_start_does_not_list_a_node_that_cannot_start(command: ClusterCommand) -> None:
+    command.start(3)
+    stop_in_background(command.home)
+    segment = max((command.home / "cluster" / "node3" / "log").glob("*.log"))
+    segment.unlink()
+    segment.mkdir()
+    started = command("start")
+    assert started.returncode == 0, started.stderr
+    assert "node2 on" in started.stdout
+    assert "node3 on" not in started.stdout
+    assert "node3 is not serving" in started.stdout
+
+
 def test_status_reports_missing_cluster(command: ClusterCommand) -> None:
     result = command("status", "--json")
     assert result.returncode == 3

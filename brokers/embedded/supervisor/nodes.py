@@ -46,16 +46,16 @@ def node_process_spec(config: ClusterConfig, name: str) -> ProcessSpec:
 def has_quorum(snapshot: Mapping[str, Any]) -> bool:
     """Return whether the metadata group has a leader and a majority of the nodes is running."""
     nodes = snapshot["nodes"]
-    running = sum(_is_serving(node) for node in nodes)
+    running = sum(is_serving(node) for node in nodes)
     return snapshot["metadata"]["leader"] is not None and 2 * running > len(nodes)
 
 
 def are_all_nodes_ready(snapshot: Mapping[str, Any]) -> bool:
     """Return whether there is a quorum and every node is serving."""
-    return has_quorum(snapshot) and all(_is_serving(node) for node in snapshot["nodes"])
+    return has_quorum(snapshot) and all(is_serving(node) for node in snapshot["nodes"])
 
 
-def _is_serving(node: dict[str, Any]) -> bool:
+def is_serving(node: dict[str, Any]) -> bool:
     return node["state"] in ("running", "draining")
 
 
@@ -106,7 +106,7 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
             if are_all_nodes_ready(snapshot):
                 return
             is_serving_locally = any(
-                _is_serving(node) and node["name"] in local_names for node in snapshot["nodes"]
+                is_serving(node) and node["name"] in local_names for node in snapshot["nodes"]
             )
             if straggler_deadline is None and has_quorum(snapshot) and is_serving_locally:
                 straggler_deadline = loop.time() + STRAGGLER_TIMEOUT_S
@@ -130,7 +130,7 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
                     f"no quorum within {QUORUM_TIMEOUT_S:g} s ({status}).{log_excerpts}{advice}"
                 )
         await asyncio.sleep(_STARTUP_POLL_INTERVAL_S)
-    unready_names = {node["name"] for node in snapshot["nodes"] if not _is_serving(node)}
+    unready_names = {node["name"] for node in snapshot["nodes"] if not is_serving(node)}
     missing = [child for child in children if child.spec.name in unready_names]
     log_excerpts = "".join(f"\n  {child.spec.name}:{last_lines(child, 1)}" for child in missing)
     supervisor.report(f"the cluster has a quorum, but not all nodes are ready: {status}{log_excerpts}")

@@ -16,6 +16,7 @@ from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, application_queues, parse_row
 from brokers.embedded.engine.credentials import Credential
+from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import http_api
 from brokers.embedded.supervisor.attach import attach, is_attached
 from brokers.embedded.supervisor.background import start_in_background, stop_in_background
@@ -23,6 +24,7 @@ from brokers.embedded.supervisor.daemon import run_nodes
 from brokers.embedded.supervisor.diagnosis import diagnose
 from brokers.embedded.supervisor.forced_recovery import RecoveryFailed, new_report, recover
 from brokers.embedded.supervisor.health import describe_data_loss
+from brokers.embedded.supervisor.nodes import is_serving
 from brokers.embedded.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
 from brokers.environment import env
 from brokers.management import lifecycle
@@ -209,8 +211,15 @@ class Command(StandaloneCommand):
 
     def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
         config = start_in_background(home, nodes, amqp_port, host)
-        listeners = ", ".join(f"{node.name} on {node.host}:{node.amqp}" for node in config.local_nodes)
-        self.stdout.write(f"The cluster is ready: {listeners}")
+        snapshot = ControlClient.from_config(config).send(api.GetSnapshot())
+        serving = {node["name"] for node in snapshot["nodes"] if is_serving(node)}
+        listeners = []
+        for node in config.local_nodes:
+            if node.name in serving:
+                listeners.append(f"{node.name} on {node.host}:{node.amqp}")
+            else:
+                self.stdout.write(f"warning: {node.name} is not serving; see its log in {log_dir(home)}")
+        self.stdout.write(f"The cluster is ready: {', '.join(listeners) or 'only other machines serve'}")
         if (url := http_api.url(config)) is not None:
             self.stdout.write(f"The management API is at {url}")
 
