@@ -31,6 +31,10 @@ DESELECTED_TESTS: Final = (
     "test_amqp_robust_proxy.py::test_channel_reconnect_stairway",
     # This test checks when the client's objects are garbage collected, and fails intermittently.
     "test_memory_leak.py::test_leak_unclosed_channel",
+    # A race in aiormq, which also fails this test on RabbitMQ 4.2. If connection.close-ok arrives before the writer
+    # task waits for it, close(CancelledError) loses its exception. The channel then calls restore() before the
+    # client reconnects, and the test opens channels on the connection that it has just closed.
+    "test_reconnect_channel_snapshot.py::test_create_channels_during_reconnect",
 )
 ROBUST_TESTS: Final = ("tests/test_amqp_robust.py", "tests/test_amqp_robust_proxy.py")
 """These run in a part of their own, because the whole suite takes up to 15 minutes."""
