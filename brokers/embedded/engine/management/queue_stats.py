@@ -257,7 +257,7 @@ class QueueRows(Component):
         due = self._due_for_refresh(
             {*dirty, *expired, *self._sweep.take(self._stats), *self._fenced}, MIN_REFRESH_INTERVAL_S
         )
-        due.sort(key=self._refreshed_at)
+        due.sort(key=self._get_refresh_order)
         self.has_backlog = len(due) > MAX_ROWS_PER_PASS
         return due[:MAX_ROWS_PER_PASS]
 
@@ -287,9 +287,16 @@ class QueueRows(Component):
         all_stats, before = self._stats, self._scheduler.now() - min_interval_s
         return [group for group in groups if (stats := all_stats.get(group)) is None or stats.at <= before]
 
-    def _refreshed_at(self, group: int) -> float:
-        stats = self._stats.get(group)
-        return 0.0 if stats is None else stats.at
+    def _get_refresh_order(self, group: int) -> float:
+        """Return a sort key: retired leaders first, then new queues, then the oldest statistics.
+
+        Statistics retain their leader, whose memory has no owner once it is retired. Behind new queues, retired
+        leaders would accumulate for as long as clients declare and delete queues.
+        """
+        stats, replica = self._stats.get(group), self._queues.replicas.get(group)
+        if stats is None:
+            return 0.0
+        return -1.0 if replica is None or replica.leader is not stats.leader else stats.at
 
     def build_rows(self, groups: Iterable[int]) -> tuple[list[Row], list[int]]:
         """Rebuild the statistics of ``groups``. Return the changed rows, and the groups that are no longer led."""

@@ -48,6 +48,8 @@ HYSTERESIS_DIVISOR: Final = 16
 """A restriction ends when there is room for 1/N of the queue's or the virtual host's current size."""
 MAX_MEASURED_QUEUES: Final = 2000
 """The number of queues that one update measures."""
+LEADER_MEMORY_BYTES: Final = 18_000
+"""The measured memory that a queue needs on its leader's node, in addition to ``QUEUE_MEMORY_BYTES``."""
 GUARANTEED_POLICIES: Final = 100
 """This many policies are accepted even when memory is low, because a policy can free memory."""
 _GROWING_COMMANDS: Final = (
@@ -68,6 +70,7 @@ class _QueueOwners:
     disk: Owner
     stored_bytes: int = 0
     """The queue's part of ``Shares.stored``."""
+    is_leader: bool = False
 
 
 class Shares:
@@ -90,6 +93,8 @@ class Shares:
         """True while so little disk space is left that the largest queues may not grow."""
         self._disk_margin_bytes = 0
         self._owners: dict[int, _QueueOwners] = {}
+        self._leader_counts: Counter[str] = Counter()
+        """The number of queues that this node leads, by virtual host."""
         self._limits: dict[str, int] = {}
         self._reserved: Counter[str] = Counter()
         """The memory for the topology changes in progress, by virtual host."""
@@ -149,6 +154,7 @@ class Shares:
         for name in self.stored.keys() - vhosts.keys():
             if not self.stored[name]:
                 del self.stored[name]
+        self._leader_counts = +self._leader_counts  # This drops the virtual hosts without leaders.
         backlogs = self._queues.publish_backlog.vhosts
         for name in backlogs.keys() - self.memory.vhosts.keys():
             del backlogs[name]
@@ -232,7 +238,8 @@ class Shares:
 
     def _measure_topology(self, name: str) -> Owner:
         vhost, owner = self._metadata.state.vhosts.get(name), self.memory.get_shared_owner(name, "topology")
-        owner.resize(0 if vhost is None else vhost.estimate_memory() + self._reserved[name])
+        local_bytes = LEADER_MEMORY_BYTES * self._leader_counts[name] + self._reserved[name]
+        owner.resize(0 if vhost is None else vhost.estimate_memory() + local_bytes)
         return owner
 
     # -- queues ---------------------------------------------------------------------------------------
@@ -299,6 +306,7 @@ class Shares:
         owners = self._owners.get(group)
         if owners is not None:
             self.stored[owners.memory.usage.name] -= owners.stored_bytes
+            self._leader_counts[owners.memory.usage.name] -= owners.is_leader
             if (
                 replica is None
                 or info is None
@@ -321,6 +329,8 @@ class Shares:
             owners.disk.resize(max(stored_bytes, replica.state.count_pinned_bytes()))
         owners.stored_bytes = 0 if replica.leader is None else stored_bytes
         self.stored[info.vhost] += owners.stored_bytes
+        owners.is_leader = replica.leader is not None
+        self._leader_counts[info.vhost] += owners.is_leader
 
     def _find_over_limit(self) -> dict[int, Resource]:
         """Return the queues that use more than an equal share of a blocked virtual host's ``max-bytes``.

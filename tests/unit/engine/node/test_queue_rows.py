@@ -10,6 +10,7 @@ import pytest
 
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.core.amqp.methods import QueueDeclare
+from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.management import cluster_view, queue_stats
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
@@ -78,6 +79,27 @@ def test_rows_are_rebuilt_only_on_change_and_in_round_robin_order(
                 "two rows per poll, and no row may be rebuilt twice before all others"
             )
         await node.stop()
+
+    asyncio.run(run())
+
+
+def test_deleted_queues_are_released_before_new_queues_get_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        node = await node_with_queues(tmp_path, 1)
+        [deleted], rows = node.service.metadata.state.queues(), node.view._queue_rows
+        rows.build_rows([deleted.group])
+        await declare(node, "new")
+        [new] = node.queues.replicas.keys() - {deleted.group}
+        rows._stats.pop(new, None)
+        node.queues.stale_stats.add(new)
+        node.queues.remove(deleted, Reason.DELETED)
+        monkeypatch.setattr(queue_stats, "MAX_ROWS_PER_PASS", 1)
+        monkeypatch.setattr(queue_stats, "MIN_REFRESH_INTERVAL_S", 0)
+        _, gone = rows.build_rows(rows.find_due())
+        await node.stop()
+        assert gone == [deleted.group]
 
     asyncio.run(run())
 

@@ -21,6 +21,7 @@ from brokers.embedded.engine.node.cluster.notices import SharesReport
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from brokers.embedded.engine.node.listeners.revocation import Revocation
+from brokers.embedded.engine.node.shares import LEADER_MEMORY_BYTES
 from tests.unit.engine.amqp.recording import handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
 
@@ -436,6 +437,24 @@ def test_a_topology_over_its_share_cannot_grow_but_others_can(
             m.QueueDeclare("q0"), m.QueueDelete("q1"), m.QueueDelete("q2"), m.QueueDeclare("new")
         )
         await broker.call("set_policy", name="p", pattern=".*", definition={"message-ttl": 1})
+
+    run(scenario)
+
+
+def test_queue_leaders_count_toward_the_topology_until_they_are_deleted(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        node, client = broker.node, await connect(broker)
+
+        def measure_leaders() -> int:
+            node.alarms.check()  # The first check measures the queues, and the second the topology.
+            node.alarms.check()
+            topology = node.queues.memory.account.get_shared_owner("/", "topology")
+            return topology.size - node.metadata.state.vhosts["/"].estimate_memory()
+
+        await client.call(m.QueueDeclare("durable", durable=True), m.QueueDeclare("own", exclusive=True))
+        await until(lambda: measure_leaders() == 2 * LEADER_MEMORY_BYTES)
+        await client.call(m.QueueDelete("durable"), m.QueueDelete("own"))
+        await until(lambda: measure_leaders() == 0)
 
     run(scenario)
 
