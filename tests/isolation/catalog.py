@@ -215,8 +215,7 @@ LARGE_BACKLOG: Final = (*QUEUE, _fill(150, MIB))
 DEAD_LETTER_ARGUMENTS: Final[dict[str, Any]] = {"dead_letter_exchange": "", "dead_letter_routing_key": "dead"}
 DEAD_LETTERING: Final = _send(_declare("dead") + _declare(**DEAD_LETTER_ARGUMENTS))
 FANOUT: Final = Step(AMQP, lambda n: _declare(f"q{n}") + amqp(m.QueueBind(f"q{n}", "amq.fanout")), 300)
-MANY_QUEUES: Final = Step(AMQP, lambda n: amqp(m.QueueDeclare(f"q{n}", durable=True, nowait=True)), 800)
-"""Must fit in the share of the virtual host, or the attack that follows is refused."""
+MANY_QUEUES: Final = Step(AMQP, lambda n: amqp(m.QueueDeclare(f"q{n}", durable=True, nowait=True)), 1000)
 MANY_EXCHANGES: Final = Step(AMQP, lambda n: amqp(m.ExchangeDeclare(f"q{n}", durable=True)), 300)
 DELAYED: Final = _send(
     amqp(m.ExchangeDeclare("x", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"}))

@@ -192,7 +192,10 @@ class Shares:
         policy_count = len(vhost.policies) + len(vhost.operator_policies)
         if isinstance(command, commands.SetPolicy) and policy_count < GUARANTEED_POLICIES:
             return None
-        return self._reserve(vhost.name, QUEUE_MEMORY_BYTES + len(str(command)))
+        # Leaders only keep new queues out. They can arrive in a failover, which must not restrict existing clients.
+        leader_count = self._leader_counts[vhost.name] if isinstance(command, commands.DeclareQueue) else 0
+        size = QUEUE_MEMORY_BYTES + len(str(command))
+        return self._reserve(vhost.name, size, uncharged_bytes=LEADER_MEMORY_BYTES * leader_count)
 
     def reserve_for_session(self, change: SessionChange) -> Callable[[], None]:
         """Reserve memory for an MQTT session's new subscriptions, or for its record. See ``_reserve``."""
@@ -209,15 +212,18 @@ class Shares:
         )
         return self._reserve(change.vhost, size, session.user if session else "")
 
-    def _reserve(self, vhost: str, size: int, mqtt_user: str | None = None) -> Callable[[], None]:
+    def _reserve(
+        self, vhost: str, size: int, mqtt_user: str | None = None, uncharged_bytes: int = 0
+    ) -> Callable[[], None]:
         """Charge a virtual host's topology with ``size`` more bytes until the returned function is called.
 
-        The node that receives a change decides, so that every replica can apply it. Raise ``AmqpError`` 406.
+        The node that receives a change decides, so that every replica can apply it. Raise ``AmqpError`` 406
+        unless the share has room for ``uncharged_bytes`` as well.
         """
         size = 0 if vhost == CONSOLE_VHOST else max(0, size)
         owner = self._measure_topology(vhost)
         own_bytes = int(owner.size * self._get_topology_fraction(vhost, mqtt_user)) if size else 0
-        if size and owner.group.is_over_share(owner.usage, own_bytes, OWNER_FACTOR, size):
+        if size and owner.group.is_over_share(owner.usage, own_bytes, OWNER_FACTOR, size + uncharged_bytes):
             raise errors.precondition_failed(
                 f"the topology of vhost '{vhost}' {owner.describe_excess()}; delete queues, bindings or MQTT "
                 "sessions, or add memory"
@@ -238,8 +244,7 @@ class Shares:
 
     def _measure_topology(self, name: str) -> Owner:
         vhost, owner = self._metadata.state.vhosts.get(name), self.memory.get_shared_owner(name, "topology")
-        local_bytes = LEADER_MEMORY_BYTES * self._leader_counts[name] + self._reserved[name]
-        owner.resize(0 if vhost is None else vhost.estimate_memory() + local_bytes)
+        owner.resize(0 if vhost is None else vhost.estimate_memory() + self._reserved[name])
         return owner
 
     # -- queues ---------------------------------------------------------------------------------------

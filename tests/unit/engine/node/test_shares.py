@@ -21,7 +21,6 @@ from brokers.embedded.engine.node.cluster.notices import SharesReport
 from brokers.embedded.engine.node.listeners import backpressure
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
 from brokers.embedded.engine.node.listeners.revocation import Revocation
-from brokers.embedded.engine.node.shares import LEADER_MEMORY_BYTES
 from tests.unit.engine.amqp.recording import handshake, publish
 from tests.unit.engine.node.test_bounded_work import Broker, Client, Run, run, until
 
@@ -441,20 +440,20 @@ def test_a_topology_over_its_share_cannot_grow_but_others_can(
     run(scenario)
 
 
-def test_queue_leaders_count_toward_the_topology_until_they_are_deleted(run: Run) -> None:
+def test_queue_leaders_keep_out_only_new_queues(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.node.shares.LEADER_MEMORY_BYTES", 1 << 40)
+
     async def scenario(broker: Broker) -> None:
         node, client = broker.node, await connect(broker)
-
-        def measure_leaders() -> int:
-            node.alarms.check()  # The first check measures the queues, and the second the topology.
-            node.alarms.check()
-            topology = node.queues.memory.account.get_shared_owner("/", "topology")
-            return topology.size - node.metadata.state.vhosts["/"].estimate_memory()
-
-        await client.call(m.QueueDeclare("durable", durable=True), m.QueueDeclare("own", exclusive=True))
-        await until(lambda: measure_leaders() == 2 * LEADER_MEMORY_BYTES)
-        await client.call(m.QueueDelete("durable"), m.QueueDelete("own"))
-        await until(lambda: measure_leaders() == 0)
+        await client.call(m.QueueDeclare("q"))
+        node.alarms.check()
+        client.send(m.QueueDeclare("new"))
+        assert "more than its share of this node's memory" in (await client.expect(m.ChannelClose)).reply_text
+        client = await connect(broker)
+        await check_confirmed(client, "q", is_durable=False)
+        await client.call(m.ExchangeDeclare("x"), m.QueueDelete("q"))
+        node.alarms.check()
+        await client.call(m.QueueDeclare("new"))
 
     run(scenario)
 
