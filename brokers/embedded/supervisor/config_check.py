@@ -74,12 +74,19 @@ def _describe_settings(
     for name, variable in VARIABLES.items():
         if name != rabbitmq_conf.APPLIED and (value := env.text(name)):
             # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password or a token.
-            shown = _URL_QUERY.sub(f"?{MASK}", _URL_PASSWORD.sub(rf"\1{MASK}", value))
-            yield name, MASK if variable.is_secret else shown, sources.get(name, "environment")
+            yield name, MASK if variable.is_secret else _mask_url(value), sources.get(name, "environment")
         elif name == "MQ_AMQP_PORT" and (port := _stored_amqp_port(home)):
             yield name, str(port), str(ClusterConfig.path(home))
         elif name in configurable and variable.default_text:
             yield name, variable.default_text, "default"
+
+
+def _mask_url(value: str) -> str:
+    password, query = _URL_PASSWORD.search(value), _URL_QUERY.search(value)
+    if password and query and query.start() < password.end():
+        # Either the password contains a "?", or the query contains an "@".
+        return value[: min(password.end(1), query.start() + 1)] + MASK
+    return _URL_QUERY.sub(f"?{MASK}", _URL_PASSWORD.sub(rf"\1{MASK}", value))
 
 
 def _stored_amqp_port(home: Path) -> int | None:
