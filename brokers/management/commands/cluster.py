@@ -211,7 +211,13 @@ class Command(StandaloneCommand):
 
     def _start(self, home: Path, nodes: int | None, amqp_port: int | None, host: str | None) -> None:
         config = start_in_background(home, nodes, amqp_port, host)
-        snapshot = ControlClient.from_config(config).send(api.GetSnapshot())
+        try:
+            snapshot = ControlClient.from_config(config).send(api.GetSnapshot(queues=False))
+        except ControlError as error:
+            self.stdout.write(
+                f"The cluster has started. Check it with 'mqconsole cluster status': {error.text}"
+            )
+            return
         serving = {node["name"] for node in snapshot["nodes"] if is_serving(node)}
         listeners = []
         for node in config.local_nodes:
