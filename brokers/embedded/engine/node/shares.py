@@ -192,7 +192,7 @@ class Shares:
         policy_count = len(vhost.policies) + len(vhost.operator_policies)
         if isinstance(command, commands.SetPolicy) and policy_count < GUARANTEED_POLICIES:
             return None
-        # Leaders only keep new queues out. They can arrive in a failover, which must not restrict existing clients.
+        # Leaders only keep new queues out. They can arrive in a failover, which must not restrict existing queues.
         leader_count = self._leader_counts[vhost.name] if isinstance(command, commands.DeclareQueue) else 0
         size = QUEUE_MEMORY_BYTES + len(str(command))
         return self._reserve(vhost.name, size, uncharged_bytes=LEADER_MEMORY_BYTES * leader_count)
