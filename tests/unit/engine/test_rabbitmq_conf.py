@@ -338,8 +338,15 @@ def test_config_check_shows_the_stored_amqp_port(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
-    result = run_cli(tmp_path, "config", "check", MQ_BACKUPS="ftp://mq:hunter@2@files.example.org/backups")
+    result = run_cli(
+        tmp_path,
+        "config",
+        "check",
+        MQ_BACKUPS="ftp://mq:hunter@2@files.example.org/backups",
+        MQ_OIDC_URL="https://id:9000/realm?user=a@b.c&token=hunter2",
+    )
     assert "ftp://mq:********@files.example.org/backups" in result.stdout, result.stderr
+    assert "https://id:******** " in result.stdout
 
 
 @pytest.mark.integration

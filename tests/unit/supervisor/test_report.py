@@ -91,7 +91,6 @@ def test_configured_secrets_are_masked_although_the_configuration_is_invalid(hom
         MQ_BACKUPS="s3://key:planted/s3 key@bucket",
         MQ_CONSOLE_URL="app:planted 'without?a=scheme@mq:80",
         DATABASE_URL="postgres://app:planted%2Ddb@db/mq",
-        MQ_OIDC_URL="https://id:9000/realm?user=a@b.c&token=planted",
         AWS_SECRET_ACCESS_KEY="planted-aws",
         RABBITMQ_ERLANG_COOKIE="planted-cookie",
     )
