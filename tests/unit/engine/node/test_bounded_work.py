@@ -199,7 +199,7 @@ def test_a_revoked_impersonator_cannot_reuse_a_checked_header(run: Run) -> None:
     run(scenario)
 
 
-def test_a_lost_connection_is_released_later_in_an_overrun_turn_and_loses_no_message(
+def test_a_lost_connection_is_released_after_a_used_up_time_slice_and_loses_no_message(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(broker: Broker) -> None:
@@ -208,11 +208,10 @@ def test_a_lost_connection_is_released_later_in_an_overrun_turn_and_loses_no_mes
         connection = client.socket.connection
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
-            overrun(patch)
-            patch.setattr(
-                broker.node.broker.slice, "defer", lambda action, lane, vhost="": deferred.append(action)
-            )
+            patch.setattr(TimeSlice, "is_over", True)
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, vhost: deferred.append(action))
             client.socket.connection_lost(None)
+        assert deferred
         await broker.call("publish", routing_key="q", payload="m")
         await until(lambda: connection.channels[1].consumers["tag"].buffered)
         for release in deferred:

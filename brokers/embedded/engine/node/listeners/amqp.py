@@ -178,8 +178,13 @@ class AmqpSocket(asyncio.BufferedProtocol):
             return
         self._is_release_scheduled = True
         self._admission.release()
-        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts.
-        self._broker.slice.run(self._release, vhost=self.connection.vhost)
+        # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts. The loop's own
+        # work for them is outside the time slice, so their release must not overrun it as well.
+        if self._broker.slice.is_over:
+            self._broker.slice.defer(self._release, vhost=self.connection.vhost)
+            self._wake_node()
+        else:
+            self._release()
 
     def _release(self) -> None:
         self.connection.call_isolated(self.connection.on_socket_closed)
