@@ -209,7 +209,7 @@ def test_a_lost_connection_is_released_after_a_used_up_time_slice_and_loses_no_m
         deferred: list[Callable[[], None]] = []
         with monkeypatch.context() as patch:
             patch.setattr(TimeSlice, "is_over", True)
-            patch.setattr(broker.node.broker.slice, "defer", lambda action, vhost: deferred.append(action))
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, *_: deferred.append(action))
             client.socket.connection_lost(None)
         assert deferred
         await broker.call("publish", routing_key="q", payload="m")

@@ -181,7 +181,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
         # Thousands of sockets can close in one iteration of the loop, as when a proxy restarts. The loop's own
         # work for them is outside the time slice, so their release must not overrun it as well.
         if self._broker.slice.is_over:
-            self._broker.slice.defer(self._release, vhost=self.connection.vhost)
+            # In one shared lane, the releases could fall behind new connections.
+            self._broker.slice.defer(self._release, self, self.connection.vhost)
             self._wake_node()
         else:
             self._release()
