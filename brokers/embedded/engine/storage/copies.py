@@ -57,13 +57,18 @@ def pack_copy(offset: int, header: bytes, payload: bytes) -> bytes:
 
 
 def pack_batch_copies(batch: Batch) -> Iterator[bytes]:
-    """Yield the redundant copies of a write batch's records and trailer, encoded for the segment's copy file."""
-    for (item, offset, _), header in zip(batch.placed_items, batch.headers, strict=True):
+    """Yield buffers with the copies of a write batch's records and trailer, encoded for the segment's copy file."""
+    for (item, offset, length), header in zip(batch.placed_items, batch.headers, strict=True):
         if isinstance(item, Entry):
-            payload = copied_part(item.group, item.kind, item.payload)
-        else:
-            payload = b"".join(item.frame.parts)
-        yield pack_copy(offset, header, payload)
+            yield pack_copy(offset, header, copied_part(item.group, item.kind, item.payload))
+            continue
+        # A snapshot can be as large as the topology, so its parts are not joined.
+        yield _ITEM_HEAD.pack(offset, header, length)
+        checksum = 0
+        for part in item.frame.parts:
+            checksum = crc32(part, checksum)
+            yield part
+        yield _U32.pack(checksum)
     trailer = batch.buffers[-1]
     yield pack_copy(batch.end - len(trailer), trailer[: fmt.HEADER_BYTES], b"")
 
@@ -73,16 +78,15 @@ def copy_path(segment_path: Path) -> Path:
     return segment_path.with_name(segment_path.name.replace(".log", SUFFIX))
 
 
-def append_copies(disk: Disk, segment_path: Path, salt: int, items: Iterable[bytes], *, sync: bool) -> None:
-    """Append ``items`` to the copy file of a segment, creating it if necessary. A full disk omits them."""
+def append_copies(disk: Disk, segment_path: Path, salt: int, buffers: Iterable[bytes], *, sync: bool) -> None:
+    """Append encoded items to the copy file of a segment, creating it if necessary. A full disk omits them."""
     path, number = copy_path(segment_path), int(segment_path.name.partition(".")[0])
     try:
         fd = disk.open(path, os.O_RDWR | os.O_CREAT)
         try:
             size = os.fstat(fd).st_size
             header = b"" if size else fmt.pack_segment_header(number, salt)
-            if data := b"".join((header, *items)):
-                disk.write(fd, (data,), size)
+            disk.write(fd, [buffer for buffer in (header, *buffers) if buffer], size)
             if sync:
                 disk.sync_all(fd, path)
         finally:

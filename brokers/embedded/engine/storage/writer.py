@@ -305,10 +305,10 @@ class Writer:
             self._write_copies()
 
     def _write_copies(self) -> None:
-        items = [item for batch in self._batches_to_copy for item in pack_batch_copies(batch)]
+        buffers = [buffer for batch in self._batches_to_copy for buffer in pack_batch_copies(batch)]
         now = time.monotonic()
         sync_at = self._sync_copies_at or now + self._settings.copy_sync_interval_s
-        append_copies(self._disk, self._segment.path, self._segment.salt, items, sync=now >= sync_at)
+        append_copies(self._disk, self._segment.path, self._segment.salt, buffers, sync=now >= sync_at)
         self._batches_to_copy, self._copied_at = [], now
         self._sync_copies_at = None if now >= sync_at else sync_at
 

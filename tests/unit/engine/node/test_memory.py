@@ -16,7 +16,7 @@ from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.positions import RUN_BYTES
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
-from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
+from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
@@ -63,6 +63,26 @@ def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -
     finally:
         tracemalloc.stop()
     assert used_bytes <= catalog.tail_bytes <= 2 * used_bytes
+
+
+def test_a_metadata_snapshot_is_in_memory_only_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    part_count, part = 100, bytes(100_000)
+
+    async def scenario(broker: Broker) -> None:
+        log = broker.node.replication.log
+        copy_file = next(broker.node.local.config.folder.rglob("*.copy"))
+        monkeypatch.setattr(snapshots, "dump_in_parts", lambda state: iter([part] * part_count))
+        tracemalloc.start()
+        try:
+            monkeypatch.setattr(snapshots, "METADATA_SNAPSHOT_ENTRIES", 1)
+            await broker.call("set_vhost", name="new")
+            await until(lambda: copy_file.stat().st_size > part_count * len(part))
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes < 1.5 * len(log.snapshot(METADATA_GROUP).state)
+
+    run(scenario)
 
 
 @pytest.mark.integration

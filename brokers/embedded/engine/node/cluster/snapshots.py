@@ -12,6 +12,7 @@ import errno
 import logging
 import time
 from collections.abc import Iterator, Mapping
+from io import BytesIO
 
 from brokers.embedded.engine.core.memory import MIN_LIMIT_BYTES
 from brokers.embedded.engine.core.metadata.snapshot import dump_in_parts
@@ -57,7 +58,7 @@ class Snapshots:
         self._metadata = metadata
         self._metadata_index = 0
         self._metadata_snapshot: int | None = None
-        self._metadata_dump: tuple[int, Iterator[bytes], bytearray] | None = None
+        self._metadata_dump: tuple[int, Iterator[bytes], BytesIO] | None = None
         """The index, the remaining parts and the serialized parts of a metadata snapshot in progress."""
         self._segment = 0
         self._segment_started_at = 0.0
@@ -157,14 +158,15 @@ class Snapshots:
             if self._metadata_index - (self._metadata_snapshot or 0) < interval:
                 return
             self._metadata_snapshot = self._metadata_index
-            self._metadata_dump = self._metadata_index, dump_in_parts(self._metadata.state), bytearray()
+            self._metadata_dump = self._metadata_index, dump_in_parts(self._metadata.state), BytesIO()
         (index, parts, data), deadline = self._metadata_dump, time.monotonic() + STEP_S
         for part in parts:
-            data += part
+            data.write(part)
             if time.monotonic() >= deadline:
                 return
         self._metadata_dump = None
-        self._replication.snapshot(METADATA_GROUP, index, bytes(data), index + 1)
+        # Unlike the conversion of a bytearray, ``getvalue`` does not copy the data.
+        self._replication.snapshot(METADATA_GROUP, index, data.getvalue(), index + 1)
 
     def take_now(self, group: int) -> None:
         """Take a snapshot of ``group`` even if it has no new entries, unless its state may be wrong."""
