@@ -192,6 +192,7 @@ class SalvageApi(ManagementApi):
                 )
             result = self._result(group, plan)
             state = QueueState.from_arguments(info.arguments)
+            state.keys = plan.keys
             # If the old positions are unknown, the time in microseconds is beyond all of them.
             salvage.set_start_position(
                 state, old.next_position if old and plan.is_exact else self._queues.clock() * 1000

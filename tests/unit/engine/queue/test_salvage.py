@@ -9,6 +9,7 @@ from brokers.embedded.engine.core.queue import entries, salvage
 from brokers.embedded.engine.core.queue.deduplication import (
     DEDUPLICATION,
     DEDUPLICATION_HEADER,
+    create_unique_key,
     extract_keys,
     queue_rule,
 )
@@ -134,3 +135,25 @@ def test_salvaged_messages_are_not_deduplicated_again() -> None:
     for index, payload in enumerate(payloads, 1):
         state.apply(index, payload)
     assert state.messages == 2
+
+
+@pytest.mark.parametrize(("has_head", "repeated"), [(True, [b"consumed", b"intact"]), (False, [])])
+def test_only_the_unique_keys_of_lost_messages_are_forgotten(has_head: bool, repeated: list[bytes]) -> None:
+    keys = {name: create_unique_key(0, name) for name in (b"consumed", b"lost", b"intact")}
+    message = entries.message_prefix(b"", bytes(14)) + bytes(14)
+    log = {
+        serial: entries.encode_publish(
+            1000, entries.encode_batch(7, serial, [len(message)], [message]), keys=[key]
+        )
+        for serial, key in enumerate(keys.values(), 1)
+    }
+    log[4] = entries.encode_settle(SettleOutcome.ACK, [(0, 1)])
+    placeholder = salvage.build_placeholder(entries.strip_messages(log[2]) if has_head else b"")
+    plan = salvage.plan_salvage(
+        replay(log),
+        log,
+        lambda index: None if index == 2 else Entry(1, index, 1, KIND_DATA, log[index]),
+        lambda index: None if placeholder is None else Entry(1, index, 1, KIND_DATA, placeholder),
+        is_log_trusted=True,
+    )
+    assert [name for name, key in keys.items() if plan.keys.count_repeated([key], 2000)] == repeated

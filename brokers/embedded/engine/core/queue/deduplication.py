@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from array import array
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -230,6 +230,14 @@ class DeduplicationCache:
             if key.scope == UNIQUE_PUBLISH_RULE.scope and stamp < window.get(key.digest, 0):
                 count = key.batch_index + 1
         return count
+
+    def copy_unique_keys(self, omitted: Container[bytes]) -> DeduplicationCache:
+        """Return a cache with only the keys of ``UNIQUE_PUBLISH_RULE``, except the digests in ``omitted``."""
+        cache, scope = DeduplicationCache(), UNIQUE_PUBLISH_RULE.scope
+        keys = self._windows.get(scope, OrderedDict()).items()
+        if window := OrderedDict(key for key in keys if key[0] not in omitted):
+            cache._windows[scope], cache._window_key_count = window, len(window)
+        return cache
 
     def _check_window(self, key: DeduplicationKey, stamp: int) -> bool:
         window = self._windows.pop(key.scope, None)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.queue import entries
+from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
 from brokers.embedded.engine.core.queue.entries import EntryMessages, Run
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.core.queue.state import QueueState
@@ -77,6 +78,8 @@ class SalvagePlan:
     """The unsettled positions in each lost entry by log index, or None if they are unknown."""
     is_exact: bool = True
     """False if the state could not be computed to the end. Later messages are then salvaged even if settled."""
+    keys: DeduplicationCache = field(default_factory=DeduplicationCache)
+    """The keys that keep a repeated MQTT will or QoS 2 message from being stored again."""
 
 
 def plan_salvage(
@@ -119,6 +122,7 @@ def plan_salvage(
             tail.append(EntrySlice(index, 0, entries.publish_head(entry.payload).accepted))
     if state is not None:
         _add_unsettled(plan, state, read)
+        _add_unique_keys(plan, state, placeholder)
     plan.pieces += [piece for piece in tail if piece.end]
     return plan
 
@@ -138,6 +142,20 @@ def _add_unsettled(plan: SalvagePlan, state: QueueState, read: Callable[[int], E
             else:
                 plan.lost[entry] = [*(plan.lost.get(entry) or ()), (position, stop)]
             position = stop
+
+
+def _add_unique_keys(
+    plan: SalvagePlan, state: QueueState, placeholder: Callable[[int], Entry | None]
+) -> None:
+    """Retain no key that may belong to a lost message, because its repetition would be confirmed and dropped."""
+    lost_digests: set[bytes] = set()
+    for index in (index for index, runs in plan.lost.items() if runs):
+        entry = placeholder(index)
+        if entry is None or entry.payload[0] not in entries.PUBLISH_KINDS:
+            return
+        if entry.payload[0] == entries.KEYED:
+            lost_digests.update(key.digest for key in entries.decode_keys(entry.payload))
+    plan.keys = state.keys.copy_unique_keys(lost_digests)
 
 
 def set_start_position(state: QueueState, position: int) -> None:
