@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from brokers.allocator import trim_heap
@@ -37,6 +38,11 @@ A larger backlog on a slow disk would add latency for all clients.
 RESUME_BELOW_BYTES = THROTTLE_ABOVE_BYTES // 2
 COLLECT_INTERVAL_S = 10.0
 """Minimum time between full garbage collections while memory is over the limit. Each one stalls the event loop."""
+RELEASE_DELAY_CHECKS = 10
+"""The checks (about five seconds) that a virtual host's memory may take to be freed after its share has shrunk.
+
+Closing connections, pending writes and a snapshot in progress still refer to a deleted virtual host's data.
+"""
 RESUME_BATCH_SIZE = 32
 """Maximum number of blocked connections to resume per tick. Each may have a full read (256 KiB) to process."""
 
@@ -81,6 +87,7 @@ class Alarms:
         self.throttle_bytes = queues.memory.scale_buffer(THROTTLE_ABOVE_BYTES)
         self._resume_bytes = queues.memory.scale_buffer(RESUME_BELOW_BYTES)
         self._max_excess_bytes = limits.max_excess_bytes
+        self._largest_vhost_samples: deque[int] = deque(maxlen=RELEASE_DELAY_CHECKS)
         queues.publish_backlog.window_bytes = 2 * self.throttle_bytes
         queues.publish_backlog.on_full = lambda vhost: flow.vhosts.setdefault(vhost, "")
         self._next_gc_at = 0.0
@@ -149,7 +156,8 @@ class Alarms:
         alarms = set()
         limit = self.memory_limit * (HYSTERESIS_FACTOR if MEMORY in self.active else 1)
         # ``shares`` keeps the largest virtual host from growing, so its memory is no reason to block the others.
-        limit += min(self._max_excess_bytes, self._shares.largest_vhost_bytes)
+        self._largest_vhost_samples.append(self._shares.largest_vhost_bytes)
+        limit += min(self._max_excess_bytes, max(self._largest_vhost_samples))
         memory, free = self._reclaim_memory(limit), log.free_bytes()
         if memory > limit:
             alarms.add(MEMORY)

@@ -184,16 +184,21 @@ class Shares:
             owner = account.get_shared_owner(vhost, "connections")
             owner.resize(owner.size + delta)
 
-    def reserve_for_command(self, command: commands.Command) -> Callable[[], None] | None:
-        """Reserve memory for a metadata command that adds to the topology. See ``_reserve``."""
+    def reserve_for_command(self, command: commands.Command, user: str) -> Callable[[], None] | None:
+        """Reserve memory for a metadata command that adds to the topology. See ``_reserve``.
+
+        ``user`` is empty for an operator, and for an import of definitions.
+        """
         vhost = self._metadata.state.vhosts.get(commands.get_vhost(command) or "")
         if vhost is None or not isinstance(command, _GROWING_COMMANDS):
             return None
         policy_count = len(vhost.policies) + len(vhost.operator_policies)
         if isinstance(command, commands.SetPolicy) and policy_count < GUARANTEED_POLICIES:
             return None
-        # Leaders only keep new queues out. They can arrive in a failover, which must not restrict existing queues.
-        leader_count = self._leader_counts[vhost.name] if isinstance(command, commands.DeclareQueue) else 0
+        # Leaders only keep users from adding queues. They can arrive in a failover, which must not restrict
+        # existing queues. Nor must they fail a restore or the import at startup, whose queues have fit before.
+        counts_leaders = bool(user) and isinstance(command, commands.DeclareQueue)
+        leader_count = self._leader_counts[vhost.name] if counts_leaders else 0
         size = QUEUE_MEMORY_BYTES + len(str(command))
         return self._reserve(vhost.name, size, uncharged_bytes=LEADER_MEMORY_BYTES * leader_count)
 

@@ -458,6 +458,41 @@ def test_queue_leaders_keep_out_only_new_queues(run: Run, monkeypatch: pytest.Mo
     run(scenario)
 
 
+def test_queue_leaders_do_not_fail_an_import(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rejected queue in ``MQ_DEFINITIONS`` stops the node."""
+    monkeypatch.setattr("brokers.embedded.engine.node.shares.LEADER_MEMORY_BYTES", 1 << 40)
+
+    async def scenario(broker: Broker) -> None:
+        await (await connect(broker)).call(m.QueueDeclare("q"))
+        broker.node.alarms.check()
+        definitions = {"queues": [{"vhost": "/", "name": "imported", "durable": False}]}
+        result = await broker.api.call("import_definitions", {"definitions": definitions})
+        assert (result["rejected"], broker.messages("imported")) == ([], 0)
+
+    run(scenario)
+
+
+def test_a_deleted_virtual_host_has_time_to_free_its_memory(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.core.metadata.vhost.QUEUE_MEMORY_BYTES", 6 * MIB)
+
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
+        await (await connect(broker, "large")).call(m.QueueDeclare("q"))
+        node.alarms.check()
+        monkeypatch.setattr(alarms, "resident_bytes", lambda: 36 * MIB)
+        await broker.api.call("delete_vhost", {"name": "large"})
+        for _ in range(2):
+            node.alarms.check()
+        assert alarms.MEMORY not in node.alarms.active
+        for _ in range(alarms.RELEASE_DELAY_CHECKS):
+            node.alarms.check()
+        assert alarms.MEMORY in node.alarms.active
+
+    run(scenario)
+
+
 def test_one_virtual_host_cannot_take_all_connections(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQ_MAX_CONNECTIONS", "20")
 

@@ -319,7 +319,7 @@ class TopologyRequests:
             then(result)
 
         try:
-            request.on_end = request.on_end or self._shares.reserve_for_command(command)
+            request.on_end = request.on_end or self._shares.reserve_for_command(command, request.user)
         except AmqpError as error:
             request.finish(error)
             return
