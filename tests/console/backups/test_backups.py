@@ -143,15 +143,20 @@ def test_restore_requires_typing_the_cluster_name(
     assert operation.result["written"] == 10
 
 
-def test_only_an_admin_can_restore_a_federation_policy(
-    row: Cluster, content: FakeContent, operator: Client
+@pytest.mark.parametrize(
+    ("section", "fields"),
+    [
+        ("policies", {"pattern": ".*", "definition": {"federation-upstream-set": "all"}}),
+        ("parameters", {"component": "federation-upstream-set", "value": [{"upstream": "remote"}]}),
+    ],
+)
+def test_only_an_admin_can_restore_what_starts_federation(
+    row: Cluster, content: FakeContent, operator: Client, section: str, fields: dict[str, object]
 ) -> None:
-    definition = {"federation-upstream-set": "all"}
-    policy = {"vhost": "/", "name": "federate", "pattern": ".*", "definition": definition}
-    content.current_definitions["policies"] = [policy]
+    content.current_definitions[section] = [{"vhost": "/", "name": "federate", **fields}]
     operator.post(f"{BACKUPS_URL}new/", {"reason": "nightly"})
     run_to_success(Operation.objects.get(kind="backup"))
-    content.current_definitions["policies"] = []
+    content.current_definitions[section] = []
     form_data = {"scope": "all", "definitions": "on", "typed": row.name, "reason": "lost"}
     response = confirm(operator, f"{BACKUPS_URL}of/{Backup.objects.get().name}/restore/", form_data)
     assert "requires an administrator" in response.content.decode()
