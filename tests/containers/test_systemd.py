@@ -142,6 +142,14 @@ def test_console_machine(podman: Podman) -> None:
     shell(machine, f"{AS_SERVICE} check --deploy --fail-level WARNING")
     assert "NOAUTH" in shell(machine, "redis-cli ping 2>&1 || true")
 
+    (migrate_and_restart,) = documented_steps("Upgrade")
+    shell(machine, f"systemctl stop {UNIT}; systemctl start {UNIT}")
+    assert "No migrations to apply" in shell(machine, migrate_and_restart)
+    answers = "python -c \"import socket; socket.create_connection(('127.0.0.1', 8000))\""
+    until_ready(partial(succeeds, machine, answers), "the first web process answers")
+    shell(machine, "systemctl restart mqconsole-web@8001")
+    until_ready(partial(succeeds, machine, is_ready), "the console is ready again")
+
     shipped = {path.stem.rstrip("@") for path in (SOURCE_ROOT / "deploy" / "systemd").glob("*.service")}
     units = json.loads(shell(machine, "systemctl list-units --all --output=json 'mqconsole-*'"))
     assert {re.split("[@.]", unit["unit"])[0] for unit in units} == shipped
