@@ -30,9 +30,9 @@ from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
-_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:|^[^/:]*:(?!//)).*(?=@)")
-"""Also matches in a URL that lacks its scheme."""
-_URL_QUERY: Final = re.compile(r"\?[^?=]*=.*")
+_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:|^[^/:]*:(?!//)|://(?=[^/:]*@)).*(?=@)")
+"""Also matches in a URL that lacks its scheme, and a user name without a password, which may be a token."""
+_URL_QUERY: Final = re.compile(r"\?([^?=]*=.*|[\w%.~-]+$)")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
@@ -113,7 +113,10 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
         try:
             check()
         except ConfigError as error:
-            yield str(error)
+            message = str(error)
+            for value in filter(None, map(env.text, VARIABLES)):
+                message = message.replace(repr(value), repr(_mask_url(value)))
+            yield message
 
 
 def _check_credentials(home: Path, warn: Callable[[str], None]) -> None:

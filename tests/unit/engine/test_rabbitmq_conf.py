@@ -344,9 +344,11 @@ def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
         "check",
         MQ_BACKUPS="ftp://mq:hunter@2@files.example.org/backups",
         MQ_OIDC_URL="https://id:9000/realm?user=a@b.c&token=hunter2",
+        MQ_CONSOLE_URL="https://hunter2@mq:8000/?hunter2",
     )
     assert "ftp://mq:********@files.example.org/backups" in result.stdout, result.stderr
     assert "https://id:******** " in result.stdout
+    assert "hunter2" not in result.stdout
 
 
 @pytest.mark.integration
