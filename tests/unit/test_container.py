@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -59,6 +60,17 @@ def test_an_upgrade_does_not_open_guest_in_a_cluster(tmp_path: Path, is_upgraded
             (folder / FOUNDING_FORMAT_FILE).unlink()
         formation._review_remote_guest(tmp_path)
         assert os.environ.get("MQ_LOOPBACK_USERS") == (None if is_upgraded else "none")
+
+
+@pytest.mark.parametrize(("other_host", "loopback_users"), [("a", "none"), ("b", None)])
+def test_an_upgraded_single_machine_with_a_node_list_keeps_its_remote_guest(
+    tmp_path: Path, other_host: str, loopback_users: str | None
+) -> None:
+    config = ClusterConfig.ensure(tmp_path, 2)
+    nodes = replace(config.nodes[0], host="a"), replace(config.nodes[1], host=other_host)
+    replace(config, nodes=nodes, host="a").save()  # Like release 0.9, this writes no founding format.
+    conf = "cluster_formation.classic_config.nodes.1 = rabbit@a"
+    assert derive(tmp_path, conf, RABBITMQ_ERLANG_COOKIE="cookie").get("MQ_LOOPBACK_USERS") == loopback_users
 
 
 def test_settings_are_read_without_access_to_the_data(tmp_path: Path) -> None:

@@ -458,6 +458,14 @@ def test_the_trust_store_is_not_ignored_if_tls_is_configured(tmp_path: Path) -> 
     assert "any certificate of the CA" in error
 
 
+def test_the_trust_store_does_not_stop_an_upgraded_node(tmp_path: Path) -> None:
+    ClusterConfig.ensure(tmp_path, 1)
+    write(tmp_path, {"enabled_plugins": "[rabbitmq_trust_store]."})
+    configuration = load(tmp_path, TLS)
+    assert configuration.errors == []
+    assert "any certificate of the CA" in "".join(configuration.warnings)
+
+
 def test_kubernetes_discovery_uses_the_headless_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

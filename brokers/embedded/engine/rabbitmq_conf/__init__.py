@@ -87,10 +87,12 @@ def load(environment: Mapping[str, str], home: Path) -> Configuration:
             configuration.errors.append(problem)
     # Other authentication plugins take effect only through auth_backends and auth_mechanisms, which have own rules.
     if context.find(TRUST_STORE_PLUGIN) and context.find("ssl_options.*"):
-        configuration.errors.append(
-            f"the plugin {context.entries[TRUST_STORE_PLUGIN]} is not available, and without it any certificate of "
-            "the CA would be accepted. Remove it to start without it."
-        )
+        plugin = context.entries[TRUST_STORE_PLUGIN]
+        problem = "is not available, and without it any certificate of the CA is accepted"
+        if image_defaults.is_new_data(home):
+            configuration.errors.append(f"the plugin {plugin} {problem}. Remove it to start without it.")
+        else:  # Release 0.9 started with it, and an upgrade must not stop a node.
+            context.warn(plugin, problem)
     configuration.warnings = [
         *context.warnings.values(),
         *(

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, FOUNDING_FORMAT_FILE, ClusterConfig
+from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, FOUNDING_FORMAT_FILE, ClusterConfig, ConfigError
 from brokers.embedded.engine.hosts import wildcard_addresses
 from brokers.embedded.engine.rabbitmq_conf.rules import join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
@@ -49,14 +49,27 @@ def default_variables(env: Environment, derived: Mapping[str, str], home: Path) 
     is_hidden = any(
         os.path.ismount(Path(env.MQ_CONFIG_DIR, name)) for name in ("", "conf.d") if env.MQ_CONFIG_DIR
     )
-    is_single_guest_node = is_default_guest and "MQ_PEERS" not in configured  # Release 0.9 always allowed it.
+    # Release 0.9 always allowed the guest of a single node, and ignored a node list with one entry.
+    has_one_entry = "MQ_MERGE_PEER_LISTS" in derived and "," not in configured.get("MQ_PEERS", "")
+    is_single_node = "MQ_PEERS" not in configured or (has_one_entry and _is_upgraded_single_machine(home))
     # An upgrade must not open the guest of a cluster that release 0.9 has founded.
-    if is_single_guest_node or (_is_new_data(home) and may_have_guest and not is_hidden and not env.MQ_PEERS):
+    is_new_guest = is_new_data(home) and may_have_guest and not is_hidden and not env.MQ_PEERS
+    if (is_single_node and is_default_guest) or is_new_guest:
         defaults["MQ_LOOPBACK_USERS"] = "none"
     return {name: value for name, value in defaults.items() if name not in configured}
 
 
-def _is_new_data(home: Path) -> bool:
+def _is_upgraded_single_machine(home: Path) -> bool:
+    if is_new_data(home):
+        return False
+    try:
+        return len({node.host for node in ClusterConfig.load(home).nodes}) == 1
+    except (ConfigError, PermissionError):
+        return False  # The start reports an unreadable file.
+
+
+def is_new_data(home: Path) -> bool:
+    """Return whether ``home`` has no cluster, or one that an image newer than release 0.9 has founded."""
     cluster_file = ClusterConfig.path(home)
     try:
         return cluster_file.with_name(FOUNDING_FORMAT_FILE).exists() or not cluster_file.exists()
