@@ -30,9 +30,7 @@ from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.environment import VARIABLES, env
 
 MASK: Final = "********"
-_URL_PASSWORD: Final = re.compile(r"(://[^/:]*:|^[^/:]*:(?!//)|://(?=[^/:]*@)).*(?=@)")
-"""Also matches in a URL that lacks its scheme, and a user name without a password, which may be a token."""
-_URL_QUERY: Final = re.compile(r"\?([^?=]*=.*|[\w%.~-]+$)")
+_URL_SCHEME: Final = re.compile(r"[\w+.-]+://")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
@@ -82,11 +80,15 @@ def _describe_settings(
 
 
 def _mask_url(value: str) -> str:
-    password, query = _URL_PASSWORD.search(value), _URL_QUERY.search(value)
-    if password and query and query.start() < password.end():
-        # Either the password contains a "?", or the query contains an "@".
-        return value[: min(password.end(1), query.start() + 1)] + MASK
-    return _URL_QUERY.sub(f"?{MASK}", _URL_PASSWORD.sub(rf"\1{MASK}", value))
+    """Mask the user, password and query of a URL, even if it lacks its scheme. Each of them can be a token."""
+    if not ("://" in value or {":", "@"} <= set(value) or {"?", "="} <= set(value)):
+        return value
+    scheme = match[0] if (match := _URL_SCHEME.match(value)) else ""
+    credentials, _, location = value.removeprefix(scheme).rpartition("@")
+    if "?" in credentials:  # Either the password contains a "?", or the query contains an "@".
+        return scheme + MASK
+    address, _, query = location.partition("?")
+    return scheme + (credentials and f"{MASK}@") + address + (query and f"?{MASK}")
 
 
 def _stored_amqp_port(home: Path) -> int | None:

@@ -344,10 +344,10 @@ def test_config_check_masks_the_password_in_a_url(tmp_path: Path) -> None:
         "check",
         MQ_BACKUPS="ftp://mq:hunter@2@files.example.org/backups",
         MQ_OIDC_URL="https://id:9000/realm?user=a@b.c&token=hunter2",
-        MQ_CONSOLE_URL="https://hunter2@mq:8000/?hunter2",
+        MQ_CONSOLE_URL="https://hunter2:x@mq:8000/?hunter2+a/b",
     )
-    assert "ftp://mq:********@files.example.org/backups" in result.stdout, result.stderr
-    assert "https://id:******** " in result.stdout
+    assert "ftp://********@files.example.org/backups" in result.stdout, result.stderr
+    assert "https://******** " in result.stdout
     assert "hunter2" not in result.stdout
 
 

@@ -187,7 +187,7 @@ class Shares:
     def reserve_for_command(self, command: commands.Command, user: str) -> Callable[[], None] | None:
         """Reserve memory for a metadata command that adds to the topology. See ``_reserve``.
 
-        ``user`` is empty for an operator, and for an import of definitions.
+        ``user`` is empty for an operator, an import of definitions, and MQTT's few internal queues.
         """
         vhost = self._metadata.state.vhosts.get(commands.get_vhost(command) or "")
         if vhost is None or not isinstance(command, _GROWING_COMMANDS):
