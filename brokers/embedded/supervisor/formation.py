@@ -142,19 +142,22 @@ class _Machine:
             if self._peers.is_partial:
                 # The list may name only another machine with the same first label. Both would found a cluster.
                 matches = [match for match in matches if is_same_host(match, own_name)]
-            if len(matches) == 1:
-                host = matches[0]
-            elif self._peers.is_partial:
+            # The host name of a container can change, so a member keeps a stored name that the list contains.
+            host = matches[0] if len(matches) == 1 else self._read_stored_host()
+            if self._peers.is_partial and all(peer.host != host for peer in self._peers.peers):
                 host = next((peer.host for peer in self._peers.peers if is_own_host(peer.host)), own_name)
-            elif ClusterConfig.path(self._home).exists():
-                stored = ClusterConfig.load(self._home)
-                stored.require_local_nodes()
-                host = stored.host
         if host is None or normalize_host(host) == LOOPBACK:
             raise ConfigError(
                 "MQ_PEERS needs MQ_HOST: the name or address by which the peers reach this machine"
             )
         return normalize_host(host)
+
+    def _read_stored_host(self) -> str | None:
+        if not ClusterConfig.path(self._home).exists():
+            return None
+        stored = ClusterConfig.load(self._home)
+        stored.require_local_nodes()
+        return stored.host
 
     async def run(self, serve: Serve) -> None:
         follower = asyncio.create_task(self._secret.follow_file())

@@ -295,6 +295,17 @@ def test_a_machine_does_not_mistake_another_one_for_itself(
     assert vars(Invocation)["remote_host"].func(cli) == (None if is_same else other_host)
 
 
+@pytest.mark.parametrize(("stored_host", "expected"), [("mq1", "mq1"), ("unlisted", "3fa9c0ffee12")])
+def test_a_listed_member_keeps_its_name_in_a_recreated_container(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_host: str, expected: str
+) -> None:
+    monkeypatch.setenv("RABBITMQ_NODENAME", "rabbit@3fa9c0ffee12")
+    monkeypatch.setattr(formation, "is_own_host", lambda host: False)
+    ClusterConfig.ensure(tmp_path, 1, host=stored_host)
+    peers = PeerList((Peer("mq1"), Peer("mq2")), 2, True)
+    assert formation._Machine(Layout(tmp_path, 1, None, None), peers, Mock())._host == expected
+
+
 @pytest.mark.parametrize(
     ("cookie", "is_weak"),
     [
