@@ -82,7 +82,8 @@ FOLDERS: Final = (
     # Six nodes with 2,000 queues miss their heartbeats if they get only a third of two cores.
     Folder("standby", ("cluster/standby/test_deployed.py",), PRODUCT, runs_alone=True),
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
-    Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*")),
+    # An attack sends less beside other parts, which hid two faults.
+    Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*"), runs_alone=True),
     Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
     # Five brokers and a control plane miss their liveness probes if they share two cores with other parts.
     Folder(

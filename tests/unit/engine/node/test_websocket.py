@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 import wsproto
 from wsproto import events
+from wsproto.frame_protocol import Opcode
 
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.core.pacing import TimeSlice
@@ -208,7 +209,7 @@ def test_many_frames_wait_for_time_slices_and_survive_the_end_of_the_socket(run:
         client.send(events.TextMessage("login\n"))
         assert (await client.next()).data == "welcome"
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(TimeSlice, "is_overrun", True)
+            patch.setattr(TimeSlice, "is_over", True)
             client.send(*[events.TextMessage("a\n")] * count)
             client.socket.flush()
             assert client.is_paused
@@ -254,3 +255,12 @@ def test_a_closed_client_whose_input_waits_gets_no_more_deliveries(run: Run, is_
         assert not can_deliver
 
     run(scenario)
+
+
+@pytest.mark.parametrize("length", [0, 125, 126, 65_535, 65_536])
+@pytest.mark.parametrize("opcode", [Opcode.TEXT, Opcode.BINARY])
+def test_frame_headers_equal_those_of_wsproto(opcode: Opcode, length: int) -> None:
+    payload = b"x" * length
+    message = events.TextMessage(payload.decode()) if opcode is Opcode.TEXT else events.BytesMessage(payload)
+    expected = wsproto.Connection(wsproto.ConnectionType.SERVER).send(message)
+    assert websocket._encode_frame_header(opcode, length) + payload == expected

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from itertools import islice
@@ -13,7 +12,7 @@ from urllib.parse import urlsplit
 
 import wsproto
 from wsproto import events
-from wsproto.frame_protocol import CloseReason
+from wsproto.frame_protocol import CloseReason, Opcode
 from wsproto.handshake import H11Handshake
 from wsproto.utilities import RemoteProtocolError
 
@@ -29,6 +28,9 @@ _END_OF_REQUEST: Final = re.compile(rb"\n\r?\n")
 _LONG_HOST: Final = re.compile(rb"\nhost:(?:.|\n[ \t]){300}", re.IGNORECASE)
 """Matches an overlong Host header, even over several lines. wsproto needs quadratic time to decode it."""
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+_FINAL_FRAME: Final = 0x80
+_LENGTH_IN_2_BYTES: Final = 126
+_LENGTH_IN_8_BYTES: Final = 127
 
 
 class Endpoint(NamedTuple):
@@ -131,11 +133,13 @@ class WebSocketClient(AmqpSocket):
         if host != urlsplit(f"//{request.host}").hostname:
             self.connection.certificate_user = ""
 
-    def _schedule_decoding(self, *, is_deferred: bool = False) -> None:
+    def _schedule_decoding(self) -> None:
         self._has_undecoded_input = True
-        (self._broker.slice.defer if is_deferred else self._broker.slice.run)(
-            partial(self.connection.call_isolated, self._decode), WebSocketClient, self.connection.vhost
-        )
+        if self._broker.slice.is_over:
+            decode = partial(self.connection.call_isolated, self._decode)
+            self._broker.slice.defer(decode, WebSocketClient, self.connection.vhost)
+        else:
+            self.connection.call_isolated(self._decode)
 
     def _decode(self) -> None:
         """Pass payloads on as they arrive. Both protocols are byte streams, so no message is reassembled."""
@@ -172,7 +176,7 @@ class WebSocketClient(AmqpSocket):
         else:
             self._limit_unauthenticated_input()
         if len(batch) == MAX_FRAMES_PER_BATCH and self._close is None:
-            self._schedule_decoding(is_deferred=self._broker.slice.is_over)
+            self._schedule_decoding()
 
     def _take_output(self) -> list[bytes | memoryview]:
         connection, frames, close = self.connection, self._frames, self._close
@@ -184,9 +188,10 @@ class WebSocketClient(AmqpSocket):
             return output
         if packets and frames.state is wsproto.ConnectionState.OPEN:
             if self._endpoint.is_binary:
-                output.append(frames.send(events.BytesMessage(b"".join(packets))))
+                output += (_encode_frame_header(Opcode.BINARY, sum(map(len, packets))), *packets)
             else:
-                output += (frames.send(_stomp_message(bytes(packet))) for packet in packets)
+                for frame in map(bytes, packets):
+                    output += (_encode_frame_header(_choose_stomp_opcode(frame), len(frame)), frame)
         if connection.is_closed:
             output.append(frames.send(close or events.CloseConnection(CloseReason.NORMAL_CLOSURE)))
             self._frames = None
@@ -205,8 +210,24 @@ def _check_request(data: bytes) -> bytes:
     return head
 
 
-def _stomp_message(frame: bytes) -> events.Message[Any]:
-    """Return a text message if possible. Browsers close the connection if text is not valid UTF-8."""
-    with suppress(UnicodeDecodeError):
-        return events.TextMessage(frame.decode())
-    return events.BytesMessage(frame)
+def _encode_frame_header(opcode: Opcode, length: int) -> bytes:
+    """Return the header of a final, unmasked frame (RFC 6455, section 5.2).
+
+    wsproto would copy the payload several times, which delays other clients when many messages are large.
+    """
+    first_byte = _FINAL_FRAME | opcode
+    if length < _LENGTH_IN_2_BYTES:
+        return bytes((first_byte, length))
+    if length < 1 << 16:
+        return bytes((first_byte, _LENGTH_IN_2_BYTES)) + length.to_bytes(2)
+    return bytes((first_byte, _LENGTH_IN_8_BYTES)) + length.to_bytes(8)
+
+
+def _choose_stomp_opcode(frame: bytes) -> Opcode:
+    """Choose a text message if possible. Browsers close the connection if text is not valid UTF-8."""
+    try:
+        if not frame.isascii():
+            frame.decode()
+    except UnicodeDecodeError:
+        return Opcode.BINARY
+    return Opcode.TEXT
