@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -466,7 +467,7 @@ def test_queue_leaders_do_not_fail_an_import(run: Run, monkeypatch: pytest.Monke
         await (await connect(broker)).call(m.QueueDeclare("q"))
         broker.node.alarms.check()
         definitions = {"queues": [{"vhost": "/", "name": "imported", "durable": False}]}
-        result = await broker.api.call("import_definitions", {"definitions": definitions})
+        result: Any = await broker.api.call("import_definitions", {"definitions": definitions})
         assert (result["rejected"], broker.messages("imported")) == ([], 0)
 
     run(scenario)
