@@ -142,10 +142,16 @@ class _Machine:
             if self._peers.is_partial:
                 # The list may name only another machine with the same first label. Both would found a cluster.
                 matches = [match for match in matches if is_same_host(match, own_name)]
-            # The host name of a container can change, so a member keeps a stored name that the list contains.
-            host = matches[0] if len(matches) == 1 else self._read_stored_host()
-            if self._peers.is_partial and all(peer.host != host for peer in self._peers.peers):
-                host = next((peer.host for peer in self._peers.peers if is_own_host(peer.host)), own_name)
+            if len(matches) == 1:
+                host = matches[0]
+            elif self._peers.is_partial:
+                # The host name of a container can change, so a member keeps a stored name that the list contains.
+                # A name with this machine's address comes first, because it exposes a copied volume.
+                listed, stored_host = [peer.host for peer in self._peers.peers], self._read_stored_host()
+                names = [name for name in listed if is_own_host(name)]
+                host = stored_host if stored_host in (names or listed) else next(iter(names), own_name)
+            else:
+                host = self._read_stored_host()
         if host is None or normalize_host(host) == LOOPBACK:
             raise ConfigError(
                 "MQ_PEERS needs MQ_HOST: the name or address by which the peers reach this machine"

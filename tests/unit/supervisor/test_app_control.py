@@ -295,12 +295,20 @@ def test_a_machine_does_not_mistake_another_one_for_itself(
     assert vars(Invocation)["remote_host"].func(cli) == (None if is_same else other_host)
 
 
-@pytest.mark.parametrize(("stored_host", "expected"), [("mq1", "mq1"), ("unlisted", "3fa9c0ffee12")])
+@pytest.mark.parametrize(
+    ("stored_host", "own_hosts", "expected"),
+    [
+        ("mq1", [], "mq1"),
+        ("unlisted", [], "3fa9c0ffee12"),
+        ("mq2", ["mq1", "mq2"], "mq2"),
+        pytest.param("mq1", ["mq2"], "mq2", id="copied-volume"),
+    ],
+)
 def test_a_listed_member_keeps_its_name_in_a_recreated_container(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_host: str, expected: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_host: str, own_hosts: list[str], expected: str
 ) -> None:
     monkeypatch.setenv("RABBITMQ_NODENAME", "rabbit@3fa9c0ffee12")
-    monkeypatch.setattr(formation, "is_own_host", lambda host: False)
+    monkeypatch.setattr(formation, "is_own_host", lambda host: host in own_hosts)
     ClusterConfig.ensure(tmp_path, 1, host=stored_host)
     peers = PeerList((Peer("mq1"), Peer("mq2")), 2, True)
     assert formation._Machine(Layout(tmp_path, 1, None, None), peers, Mock())._host == expected
