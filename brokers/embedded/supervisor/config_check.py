@@ -81,7 +81,7 @@ def _describe_settings(
 
 def _mask_url(value: str) -> str:
     """Mask the user, password and query of a URL, even if it lacks its scheme. Each of them can be a token."""
-    if not ("://" in value or {":", "@"} <= set(value) or {"?", "="} <= set(value)):
+    if not ("://" in value or {":", "@"} <= set(value) or "?" in value):
         return value
     scheme = match[0] if (match := _URL_SCHEME.match(value)) else ""
     credentials, _, location = value.removeprefix(scheme).rpartition("@")

@@ -306,6 +306,12 @@ def test_the_certificate_of_the_provider_is_verified(tmp_path: Path) -> None:
         server.shutdown()
 
 
+def test_a_key_for_the_algorithm_none_does_not_hide_the_others(issuer: Issuer) -> None:
+    keys = issuer.documents["/keys"]["keys"]
+    keys.insert(0, {**keys[0], "kid": "unsigned", "alg": "none"})
+    assert "old" in signing_keys.download_keys(OAuthSettings(issuer.url, "mq", "mq."))
+
+
 def test_a_response_that_never_ends_is_interrupted(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     def trickle(handler: Handler) -> None:
         with suppress(OSError):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 import wsproto
@@ -264,3 +266,14 @@ def test_frame_headers_equal_those_of_wsproto(opcode: Opcode, length: int) -> No
     message = events.TextMessage(payload.decode()) if opcode is Opcode.TEXT else events.BytesMessage(payload)
     expected = wsproto.Connection(wsproto.ConnectionType.SERVER).send(message)
     assert websocket._encode_frame_header(opcode, length) + payload == expected
+
+
+def test_a_client_that_has_closed_first_causes_no_internal_error(run: Run) -> None:
+    async def scenario(node: Node) -> None:
+        client = Client(node)
+        transport = Mock(asyncio.Transport, is_closing=lambda: False)
+        transport.write_eof.side_effect = OSError(errno.ENOTCONN, "Transport endpoint is not connected")
+        client.socket._half_close(transport)
+        assert client.socket._linger_timer is not None
+
+    run(scenario)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import os
@@ -428,7 +429,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
             return
         self._set_reading(True)
         if self._has_sent_eof:
-            transport.write_eof()
+            try:
+                transport.write_eof()
+            except OSError as error:
+                if error.errno != errno.ENOTCONN:  # The client has closed first, which the next read reports.
+                    raise
         if self._linger_timer is None:
             self._linger_timer = asyncio.get_running_loop().call_later(LINGER_TIMEOUT_S, transport.abort)
 

@@ -96,7 +96,7 @@ def download_keys(settings: OAuthSettings) -> dict[str | None, SigningKey]:
         if is_asymmetric and entry.get("use", "sig") == "sig" and "d" not in entry:
             try:
                 keys[entry.get("kid")] = SigningKey(jwt.PyJWK(entry).key, entry.get("alg"))
-            except (jwt.PyJWTError, ValueError, TypeError) as error:
+            except (jwt.PyJWTError, ValueError, TypeError, NotImplementedError) as error:
                 _log.warning("signing key %.100r is ignored: %.200r", entry.get("kid"), error)
     return keys
 
