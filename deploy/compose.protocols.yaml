@@ -1,6 +1,7 @@
 # Enables MQTT and STOMP, also over WebSocket, and publishes their ports. See docs/protocol-listeners.md.
+# Add this line to .env, so that every later command uses this file too:
 #
-#   docker compose -f compose.yaml -f compose.protocols.yaml up --detach --wait
+#   COMPOSE_FILE=compose.yaml:compose.protocols.yaml
 #
 # Web STOMP starts at 15774, because 15674 is the management port of node3.
 services:

@@ -11,10 +11,15 @@ from tests.containers.compose import require_tool
 from tests.containers.podman import execute
 
 
-def test_standby_file_adds_the_cluster_ports_on_the_site_address(tmp_path: Path) -> None:
+def copy_project(directory: Path) -> list[str]:
+    """Copy the Compose files, and return the command that prints their merged configuration."""
     for path in (SOURCE_ROOT / "deploy").glob("compose*.yaml"):
-        shutil.copy(path, tmp_path)
-    command = ["env", f"--chdir={tmp_path}", require_tool("docker-compose"), "config", "--format=json"]
+        shutil.copy(path, directory)
+    return ["env", f"--chdir={directory}", require_tool("docker-compose"), "config", "--format=json"]
+
+
+def test_standby_file_adds_the_cluster_ports_on_the_site_address(tmp_path: Path) -> None:
+    command = copy_project(tmp_path)
     settings = "COMPOSE_FILE=compose.yaml:compose.standby.yaml\n"
     (tmp_path / ".env").write_text(settings)
     assert "MQ_SITE_ADDRESS" in execute(command, check=False).stderr
@@ -33,9 +38,10 @@ def test_standby_file_adds_the_cluster_ports_on_the_site_address(tmp_path: Path)
         }
 
 
-def test_protocols_file_publishes_each_port_once() -> None:
-    files = [f"--file={SOURCE_ROOT}/deploy/compose{name}.yaml" for name in ("", ".protocols")]
-    services = json.loads(execute([require_tool("docker-compose"), *files, "config", "--format=json"]).stdout)
+def test_protocols_file_publishes_each_port_once(tmp_path: Path) -> None:
+    command = copy_project(tmp_path)
+    (tmp_path / ".env").write_text("COMPOSE_FILE=compose.yaml:compose.protocols.yaml\n")
+    services = json.loads(execute(command).stdout)
     nodes = [services["services"][f"node{number}"] for number in (1, 2, 3)]
     assert all({"MQ_PROTOCOLS", "MQ_PEERS"} <= node["environment"].keys() for node in nodes)
     assert len({port["published"] for node in nodes for port in node["ports"]}) == 3 * 6
