@@ -80,7 +80,7 @@ class Keys:
 
     def verify(self, data: bytes, signature: str) -> bool:
         """Return whether ``signature`` is valid for ``data``, comparing in constant time."""
-        return hmac.compare_digest(self.sign(data).encode(), signature.encode())
+        return signature.isascii() and hmac.compare_digest(self.sign(data), signature)
 
     def encrypt(self, data: bytes, label: str) -> bytes:
         """Encrypt with AES-256-GCM, using ``label`` as associated data. Return nonce + ciphertext.

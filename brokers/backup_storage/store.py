@@ -178,4 +178,5 @@ def _sync_folder(folder: Path) -> None:
 
 
 def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
+    # Whoever can write to a shared store could otherwise direct the write to any file of this machine.
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)

@@ -56,11 +56,15 @@ def read_frame(
         f"entries {frame.first} to {frame.last} of group {frame.group} in {chunk} of archive {archive}"
     )
     packed = store.read_range(archive, chunk, frame.offset, frame.size)
-    if hashlib.sha256(packed).hexdigest() != frame.sha256:
+    if not _is_intact(packed, frame):
         raise BackupError(f"{description} are corrupt or were modified: SHA-256 mismatch")
     if encrypted:
         packed = keys.decrypt(packed, _associated_data(archive, frame.group, frame.first, frame.last))
     return _decode_frame(decompress(packed, description, frame.raw), frame, description)
+
+
+def _is_intact(packed: bytes | bytearray, frame: Frame) -> bool:
+    return hashlib.sha256(packed).hexdigest() == frame.sha256
 
 
 def _decode_frame(raw: bytes, frame: Frame, description: str) -> Iterator[Entry]:
@@ -78,7 +82,7 @@ def _decode_frame(raw: bytes, frame: Frame, description: str) -> Iterator[Entry]
 
 
 def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -> tuple[Round, ...]:
-    """Merge the log entry files of several archiving rounds into one, if they are small and readable.
+    """Merge the log entry files of several archiving rounds into one, if they are small and intact.
 
     Return the rounds with their new file locations. The caller deletes the original files.
     """
@@ -101,6 +105,9 @@ def merge_chunks(store: ArchiveStore, archive: str, rounds: tuple[Round, ...]) -
             raise
         except BackupError:
             # Every later round would fail here too, and restart the integrity scan before it finds the damage.
+            return rounds
+        # A chunk that was replaced with a symbolic link would otherwise copy a local file into the store.
+        if not all(_is_intact(data[frame.offset : frame.offset + frame.size], frame) for frame in frames):
             return rounds
     store.write(archive, path, bytes(data))
     return tuple(moved.get(round_.number, round_) for round_ in rounds)
