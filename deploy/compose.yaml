@@ -2,7 +2,7 @@
 #
 #   make image
 #   sh deploy/create-secrets.sh
-#   docker compose -f deploy/compose.yaml up --detach --wait
+#   cd deploy && docker compose up --detach --wait
 name: mqconsole
 
 x-mqconsole: &mqconsole
