@@ -50,7 +50,7 @@ def default_variables(env: Environment, derived: Mapping[str, str], home: Path) 
         os.path.ismount(Path(env.MQ_CONFIG_DIR, name)) for name in ("", "conf.d") if env.MQ_CONFIG_DIR
     )
     # Release 0.9 always allowed the guest of a single node, and ignored a node list with one entry.
-    has_one_entry = "MQ_MERGE_PEER_LISTS" in derived and "," not in configured.get("MQ_PEERS", "")
+    has_one_entry = "MQ_MERGE_PEER_LISTS" in derived and len(Environment(configured).MQ_PEERS) == 1
     is_single_node = "MQ_PEERS" not in configured or (has_one_entry and _is_upgraded_single_machine(home))
     # An upgrade must not open the guest of a cluster that release 0.9 has founded.
     is_new_guest = is_new_data(home) and may_have_guest and not is_hidden and not env.MQ_PEERS
