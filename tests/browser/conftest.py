@@ -282,7 +282,8 @@ class Console:
 
 @pytest.fixture(scope="package")
 def _stack(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Iterator[Console]:
-    with Cluster(tmp_path_factory.mktemp("browser") / "home") as cluster:
+    # Rebalancing after one test has restarted a node could undo the next test's leadership transfer.
+    with Cluster(tmp_path_factory.mktemp("browser") / "home", env={"MQ_BALANCE_AFTER": "3600"}) as cluster:
         shutil.copy(migrated, cluster.config.home / "console.sqlite3")
         console = Console(cluster)
         try:
