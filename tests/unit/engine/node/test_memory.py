@@ -68,10 +68,15 @@ def test_the_tail_cache_counts_the_real_memory_of_tiny_entries(tmp_path: Path) -
 def test_a_metadata_snapshot_is_in_memory_only_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     part_count, part = 100, bytes(100_000)
 
+    def dump_once(state: object) -> list[bytes]:
+        # The log would hold this snapshot while a second one is serialized.
+        monkeypatch.setattr(snapshots, "METADATA_SNAPSHOT_ENTRIES", 1024)
+        return [part] * part_count
+
     async def scenario(broker: Broker) -> None:
         log = broker.node.replication.log
         copy_file = next(broker.node.local.config.folder.rglob("*.copy"))
-        monkeypatch.setattr(snapshots, "dump_in_parts", lambda state: iter([part] * part_count))
+        monkeypatch.setattr(snapshots, "dump_in_parts", lambda state: iter(dump_once(state)))
         tracemalloc.start()
         try:
             monkeypatch.setattr(snapshots, "METADATA_SNAPSHOT_ENTRIES", 1)
