@@ -68,7 +68,9 @@ class Store:
             self._create_folders(name, file)
             partial = target.with_name(target.name + PARTIAL_SUFFIX)
             try:
-                with open(partial, "wb", opener=_open_private) as stream:
+                # Whoever can write to a shared store could have left a link to any file of this machine here.
+                partial.unlink(missing_ok=True)
+                with open(partial, "xb", opener=_open_private) as stream:
                     stream.write(data)
                     stream.flush()
                     os.fsync(stream.fileno())
@@ -178,5 +180,4 @@ def _sync_folder(folder: Path) -> None:
 
 
 def _open_private(path: str, flags: int) -> int:
-    # Whoever can write to a shared store could otherwise direct the write to any file of this machine.
-    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+    return os.open(path, flags, 0o600)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import stat
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -9,7 +13,6 @@ import pytest
 from brokers.backup_storage.archive.chunks import RoundFile, chunk_path, merge_chunks
 from brokers.backup_storage.archive.manifest import Round, create_archive
 from brokers.backup_storage.archive.store import ArchiveStore
-from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.store import PARTIAL_SUFFIX, Store
 
@@ -29,13 +32,15 @@ def keys(monkeypatch: pytest.MonkeyPatch) -> Keys:
     return Keys.load()
 
 
-def test_a_write_does_not_follow_a_link(tmp_path: Path, secret_file: Path) -> None:
+@pytest.mark.parametrize("plant", [os.symlink, os.link, lambda _, path: os.mkfifo(path), shutil.copy])
+def test_a_write_does_not_follow_a_link(
+    tmp_path: Path, secret_file: Path, plant: Callable[[Path, Path], object]
+) -> None:
     store = Store(str(tmp_path))
     (tmp_path / "backup").mkdir()
-    (tmp_path / "backup" / f"manifest.json{PARTIAL_SUFFIX}").symlink_to(secret_file)
-    with pytest.raises(BackupError):
-        store.write("backup", "manifest.json", b"{}")
+    plant(secret_file, tmp_path / "backup" / f"manifest.json{PARTIAL_SUFFIX}")
     store.write("backup", "manifest.json", b"{}")
+    assert (tmp_path / "backup" / "manifest.json").lstat().st_mode == stat.S_IFREG | 0o600
     assert secret_file.read_bytes() == SECRET
 
 
