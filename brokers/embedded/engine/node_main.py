@@ -56,8 +56,9 @@ def main() -> int:
     # Even unauthenticated connections use a file descriptor, and the log must never run out of descriptors.
     raise_open_file_limit()
     # Messages are freed by reference counting, so frequent collections would only rescan the topology. But a
-    # collection blocks the loop for up to 300 ns per young object, so the thresholds must not be too high either.
-    gc.set_threshold(50_000, 1, 200)
+    # collection blocks the loop for up to 500 ns per young object, so the thresholds must not be too high either.
+    # Every second collection covers generation 1, and so the survivors of the previous collection too.
+    gc.set_threshold(25_000, 0, 600)
     # The log writer thread reacquires the GIL after every fsync and must not wait the default 5 ms for it.
     sys.setswitchinterval(0.0005)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

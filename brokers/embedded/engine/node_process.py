@@ -15,6 +15,7 @@ from collections.abc import Callable
 from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.memory import MemoryBudget
+from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.links.api import LinksApi
 from brokers.embedded.engine.management.assembly import ManagementAssembly
@@ -183,11 +184,12 @@ class Node:
             if self.queues.has_held_deliveries:
                 self.queues.resume_deliveries()
             self.queues.flush_proxies()
-            deadline = time.monotonic() + MAX_TURN_S
+            # Held deliveries count against the turn, but Raft and the queues always get one step.
+            deadline = max(started_at + MAX_TURN_S, time.monotonic() + STEP_S)
             self._process(deadline)
             if self.replication.has_unwritten_records:
                 self.replication.write()
-                if self.replication.has_work:
+                if self.replication.has_work and time.monotonic() < deadline:
                     self._process(deadline)
             if time.monotonic() > started_at + MAX_TURN_S:
                 self.scheduler.slice.record(started_at, "replication, publishes and deliveries")

@@ -8,6 +8,7 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.channel import Channel
+from brokers.embedded.engine.core.amqp.connection import MAX_SEARCHED_BYTES, ReadBuffer
 from brokers.embedded.engine.core.amqp.errors import WorkLimitExceeded
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.pacing import MAX_CONNECTIONS_PER_SLICE, OVERRUN_S, TIME_SLICE_S, TimeSlice
@@ -178,3 +179,24 @@ def test_input_with_an_ack_does_not_yield_like_a_publisher() -> None:
     publisher.receive(publish(1))
     worker.receive(publish(1) + method_frame(1, m.BasicAck(1)))
     assert len(published(worker)) == 2
+
+
+def test_the_middle_of_a_large_body_yields_like_a_publish() -> None:
+    broker = RecordingBroker()
+    first, second = open_client(broker=broker), open_client(broker=broker)
+    frames = publish(1, bytes(4 * MAX_SEARCHED_BYTES))
+    second.receive(frames[:MAX_SEARCHED_BYTES])
+    broker.cost = TIME_SLICE_S
+    first.receive(publish(1))
+    second.receive(frames[MAX_SEARCHED_BYTES:])
+    assert len(published(first)) == 1
+    broker.slice.run_deferred()
+    assert len(published(first)) == 2
+
+
+def test_only_the_start_of_waiting_input_is_searched() -> None:
+    buffer = ReadBuffer()
+    for chunk in (bytes(MAX_SEARCHED_BYTES - 4), b"near", b"far"):
+        buffer.add(chunk)
+    assert buffer.has_near_start(b"near")
+    assert not buffer.has_near_start(b"far")

@@ -26,6 +26,7 @@ from brokers.embedded.engine.management import client_details
 from brokers.embedded.engine.node import pacing
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
+from brokers.embedded.engine.node.listeners import amqp
 from brokers.embedded.engine.node.queues import dead_letters, delays, leadership_checks, manager
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node_process import Node
@@ -368,6 +369,34 @@ def test_a_deletion_in_parts_is_completed_without_its_client(
         await until(lambda: len(vhost.bindings) <= 10 - removed_count)
         broker.node.service.withdraw(pending)
         await until(lambda: "x" not in vhost.exchanges)
+
+    run(scenario)
+
+
+def test_large_writes_to_many_sockets_are_spread_over_iterations_in_order(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        small, *clients = [await broker.connect() for _ in range(21)]
+        large, streams = bytes(amqp.MAX_FLUSH_BYTES // 8), {client: bytearray() for client in clients}
+        for client in clients:
+            monkeypatch.setattr(client, "write", streams[client].extend)
+            client.socket.connection.write(large)
+        small.send(m.ChannelFlow(True))
+        broker.node.sockets.flush()
+        assert sum(map(len, streams.values())) == amqp.MAX_FLUSH_BYTES
+        assert small.received[-1] == m.ChannelFlowOk(True)
+        assert sum(client.socket.unsent_bytes for client in clients) == 12 * len(large)
+
+        lost = next(client for client in clients if not streams[client])
+        lost.socket.connection_lost(None)
+        clients.remove(lost)
+        for client in clients:
+            client.socket.connection.write(b"last")
+        broker.node.sockets.flush()
+        await until(lambda: all(streams[client] == large + b"last" for client in clients))
+        assert not streams[lost]
+        assert not any(client.socket.is_congested for client in clients)
 
     run(scenario)
 

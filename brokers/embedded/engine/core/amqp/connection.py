@@ -55,6 +55,8 @@ _MAX_CHUNKS: Final = 64
 """This many buffered socket reads are joined, because the overhead of small chunks exceeds their contents."""
 _MAX_JOINED_BYTES: Final = 256 << 10
 """Chunks are not joined beyond this size, so that a large MQTT packet is not copied again for every read."""
+MAX_SEARCHED_BYTES: Final = 16 << 10
+"""Limits the search that classifies input. It runs for every readable socket, even after the time slice."""
 MAX_LOGIN_LANES: Final = 32
 """Number of round-robin scheduling queues (lanes) for the input of connections that have not logged in yet.
 
@@ -75,8 +77,20 @@ class ReadBuffer:
     def __bool__(self) -> bool:
         return bool(self._chunks)
 
-    def __contains__(self, marker: bytes) -> bool:
-        return any(marker in chunk for chunk in self._chunks)
+    def has_near_start(self, marker: bytes) -> bool:
+        """Return whether one of the reads contains ``marker`` within the first ``MAX_SEARCHED_BYTES`` of input."""
+        remaining = MAX_SEARCHED_BYTES
+        for chunk in self._chunks:
+            if chunk.find(marker, 0, remaining) >= 0:
+                return True
+            if (remaining := remaining - len(chunk)) <= 0:
+                break
+        return False
+
+    @property
+    def seems_to_publish(self) -> bool:
+        """True if the input has a ``basic.publish``, or is so large that it probably has a message body."""
+        return self.size > MAX_SEARCHED_BYTES or self.has_near_start(PUBLISH)
 
     def add(self, data: bytes) -> None:
         chunks = self._chunks
@@ -603,7 +617,7 @@ class Connection:
         Such input waits for other connections. A consumer gets at most one prefetch window per event loop
         iteration, so it would otherwise fall behind the publishers.
         """
-        return PUBLISH in self._read_buffer and _ACK not in self._read_buffer
+        return self._read_buffer.seems_to_publish and not self._read_buffer.has_near_start(_ACK)
 
     def _protocol_header(self, buf: bytes) -> bytes:
         """Validate the protocol header and return the bytes after it, or nothing if it is incomplete or invalid."""
@@ -711,7 +725,7 @@ class Connection:
         self.is_stalled = True
         # Expensive publishers must not delay other users, nor the same user's connections that do little.
         owner = self.user or crc32(self.source.encode()) % MAX_LOGIN_LANES
-        lane = (owner, self._is_expensive, PUBLISH in self._read_buffer)
+        lane = (owner, self._is_expensive, self._read_buffer.seems_to_publish)
         self.broker.slice.defer(self._resume_after_slice, lane, self.vhost)
 
     def _resume_after_slice(self) -> None:

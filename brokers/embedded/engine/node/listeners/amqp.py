@@ -49,6 +49,9 @@ WRITE_HIGH_WATER_BYTES = 1 << 20
 
 It also limits each write, because the transport copies the data.
 """
+MAX_FLUSH_BYTES = 4 << 20
+"""Once a flush of all sockets has written this much, writes above ``SMALL_WRITE_BYTES`` wait for a time slice."""
+SMALL_WRITE_BYTES = 64 << 10
 STOP_READING_ABOVE_BYTES = 64 << 20
 """Above this many unsent bytes, or its share of the memory, the node also stops reading from the socket."""
 READ_BYTES_RANGE = 4 << 10, 256 << 10
@@ -114,6 +117,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self._backlog: deque[bytes | memoryview] = deque()
         """Output that has not been passed to the transport yet."""
         self._backlog_bytes = 0
+        self._is_write_deferred = False
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
         self._has_withheld_credit = False
@@ -334,17 +338,24 @@ class AmqpSocket(asyncio.BufferedProtocol):
         elif connection.vhost and not self._is_established:
             self._is_established = True
             self._admission.authenticated()
-        output = self._take_output()
+        output, may_write_much = self._take_output(), self._sockets.flushed_bytes < MAX_FLUSH_BYTES
         if output:
             size = sum(map(len, output))
             connection.counts.sent += size
-            if size <= WRITE_HIGH_WATER_BYTES and not self._backlog:
+            if (
+                size <= (WRITE_HIGH_WATER_BYTES if may_write_much else SMALL_WRITE_BYTES)
+                and not self._backlog
+            ):
                 self._write(transport, b"".join(output))
             else:
                 self._backlog += output
                 self._backlog_bytes += size
-        if self._backlog and not self._is_writing_paused:
-            self._write_backlog(transport)
+        if self._backlog and not self._is_writing_paused and not self._is_write_deferred:
+            if may_write_much:
+                self._write_backlog(transport)
+            else:
+                self._is_write_deferred = True
+                self._broker.slice.defer(self._write_deferred, self, connection.vhost)
         was_closed = connection.is_closed
         unsent_bytes = transport.get_write_buffer_size() + self._backlog_bytes
         connection.update_memory(unsent_bytes + self._undecoded_bytes)
@@ -376,6 +387,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         These clients close without waiting for a reply. A failed write would close the transport before it has read
         their last acknowledgements and DISCONNECT, so messages would be repeated and the will published.
         """
+        self._sockets.flushed_bytes += len(data)
         descriptor = (
             None if self._create_front_end is None or transport.is_closing() else self._file_descriptor
         )
@@ -398,6 +410,12 @@ class AmqpSocket(asyncio.BufferedProtocol):
     def _take_output(self) -> list[bytes | memoryview]:
         return self.connection.take_output()
 
+    def _write_deferred(self) -> None:
+        self._is_write_deferred = False
+        if self._backlog and self._transport is not None and not self._is_writing_paused:
+            self.connection.call_isolated(self._write_backlog, self._transport)
+            self._wake()  # A flush updates the connection's memory.
+
     def _write_backlog(self, transport: asyncio.Transport) -> None:
         backlog, remaining = self._backlog, WRITE_HIGH_WATER_BYTES
         parts: list[bytes | memoryview] = []
@@ -409,7 +427,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             parts.append(part)
             remaining -= len(part)
         self._backlog_bytes -= WRITE_HIGH_WATER_BYTES - remaining
-        transport.write(b"".join(parts))
+        self._write(transport, b"".join(parts))
         if not self._is_writing_paused:
             if not backlog:
                 self._resume_consumers()
@@ -501,6 +519,8 @@ class ClientSockets:
     def __init__(self, scheduler: Scheduler) -> None:
         self.by_connection: dict[Connection, AmqpSocket] = {}
         self.dirty: set[AmqpSocket] = set()
+        self.flushed_bytes = 0
+        """The bytes written to all sockets since the last flush began."""
         self._wake = scheduler.wake
         check = Phase.CLIENTS, self._check_timeouts, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
         self._short_heartbeats = RecurringCheck(scheduler, *check)
@@ -541,7 +561,7 @@ class ClientSockets:
         self._wake()
 
     def flush(self) -> None:
-        sockets, self.dirty = self.dirty, set()
+        sockets, self.dirty, self.flushed_bytes = self.dirty, set(), 0
         for client in sockets:
             client.connection.call_isolated(client.flush)
 

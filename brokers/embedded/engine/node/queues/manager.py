@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.revocation import Revocation
 
 
-DELIVERY_SLICE_S: Final = 0.03
+DELIVERY_SLICE_S: Final = 0.02
 """Deliveries that arrive later in an event loop iteration wait for the next one."""
 GROWTH_CHECK_BYTES: Final = 1 << 20
 
