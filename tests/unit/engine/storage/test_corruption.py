@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from brokers.embedded.engine.core.raft.records import HardState, Record, Removed, Snapshot
+from brokers.embedded.engine.storage import copies
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.errors import DamagedRecord
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION
@@ -506,3 +507,14 @@ def test_outdated_log_ends_before_the_last_synced_position(tmp_path: Path, lost:
     log.log.mark_damaged([1])
     log.log.close()
     assert LogHarness(folder).images[1].damaged is not None
+
+
+def test_a_torn_item_does_not_hide_the_next_copy(tmp_path: Path) -> None:
+    path, salt = tmp_path / "00000001.log", 7
+    first, second = (
+        copies.pack_copy(offset, fmt.pack_header(1, 0, 1, 1, 1, 4, 1, 0, salt + offset), b"data")
+        for offset in (100, 200)
+    )
+    for size in range(len(first)):
+        copies.copy_path(path).write_bytes(fmt.pack_segment_header(1, salt) + first[:size] + second)
+        assert copies.read_copies(path, salt)[200].payload == b"data"
