@@ -23,6 +23,7 @@ from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.limits import PublishFlowControl
     from brokers.embedded.engine.node.layers import ClusterComponents
+    from brokers.embedded.engine.node.listeners.direct_reply_to import DirectReplies
     from brokers.embedded.engine.node.queues.manager import Queues
     from brokers.embedded.engine.node.shares import Shares
 
@@ -66,7 +67,12 @@ class Alarms:
     """Monitors memory, disk space, uncommitted publishes and event loop delay."""
 
     def __init__(
-        self, cluster: ClusterComponents, queues: Queues, flow: PublishFlowControl, shares: Shares
+        self,
+        cluster: ClusterComponents,
+        queues: Queues,
+        flow: PublishFlowControl,
+        shares: Shares,
+        replies: DirectReplies,
     ) -> None:
         self._local = cluster.local
         self._scheduler = cluster.scheduler
@@ -78,6 +84,7 @@ class Alarms:
         self._queues = queues
         self._flow = flow
         self._shares = shares
+        self._replies = replies
         shares.idle_bytes = resident_bytes()
         nodes = sum(1 for other in self._local.config.nodes if other.host == self._local.me.host)
         self._nodes_per_disk = nodes
@@ -125,12 +132,11 @@ class Alarms:
             _log.warning("publishers %s", f"blocked: {reason}" if reason else "unblocked")
         load, peers = self._queues.publish_backlog, self._peers
         load.blocked = DISK in self._cluster_alarms
-        throttled = dict.fromkeys(self._find_throttled(), "")
+        if not any(peers.is_backlogged(node, REPLY) for node in peers.connections):
+            self._replies.sending_vhosts.clear()
+        throttled = dict.fromkeys([*self._find_throttled(), *self._replies.sending_vhosts], "")
         self._flow.hold_vhosts(throttled | self.congested_vhosts | self._shares.blocked_vhosts)
-        is_throttling = load.allowance <= 0 or any(
-            peers.is_backlogged(node, REPLY) for node in peers.connections
-        )
-        if self.blocked or is_throttling or not self._lease.is_valid():
+        if self.blocked or load.allowance <= 0 or not self._lease.is_valid():
             self._flow.hold(self.blocked)
         else:
             self._flow.release(RESUME_BATCH_SIZE)

@@ -51,13 +51,13 @@ class MessagingAssembly:
         self.isolation = isolation = Isolation(cluster, connections)
         self.lost_nodes: LostNodes = LostNodes(cluster, queues, isolation)
         self.shares = Shares(cluster, queues, config)
-        alarms = Alarms(cluster, queues, flow, self.shares)
-        backpressure = QueueBackpressure(cluster, queues, alarms, connections)
         self.replies = DirectReplies(
             local.me.id,
             lambda node, parts, address: peers.send(node, REPLY, parts, address),
             lease.is_current,
         )
+        alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
+        backpressure = QueueBackpressure(cluster, queues, alarms, connections)
         scheduler.on_tick(Phase.QUEUES, self.replies.resume_deliveries)
         broker = NodeBroker(
             cluster,

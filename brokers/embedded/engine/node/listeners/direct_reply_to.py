@@ -15,7 +15,7 @@ from hashlib import sha256
 from struct import Struct
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
+from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL, DIRECT_REPLY_TO
 from brokers.embedded.engine.core.amqp.limits import ITEM_OVERHEAD_BYTES
 from brokers.embedded.engine.core.client import (
     ClientChannel,
@@ -77,14 +77,20 @@ class DirectReplies:
         self._addresses: dict[ClientChannel, str] = {}
         self._pending_queries: dict[int, Callable[[bool], None]] = {}
         self._last_query_id = 0
+        self.sending_vhosts: set[str] = set()
+        """The virtual hosts that have published replies since the last tick without a backlog to any peer."""
 
     # -- channels -------------------------------------------------------------------------------------
 
     def consume(self, channel: ClientChannel, consumer: ClientConsumer) -> None:
         """Register the channel's reply consumer.
 
-        Raise ``AmqpError`` 406 if it uses manual acknowledgements or the channel already has one.
+        Raise ``AmqpError`` 406 if it uses manual acknowledgements or another protocol than AMQP, or if the channel
+        already has one.
         """
+        if channel.connection.protocol != AMQP_PROTOCOL:
+            # Replies have no flow control, so another node could send more than this one can translate.
+            raise errors.precondition_failed("direct reply-to needs AMQP; use a temporary queue for replies")
         if not consumer.no_ack:
             raise errors.precondition_failed("reply consumer cannot acknowledge")
         if channel in self._addresses:
@@ -205,6 +211,7 @@ class ReplyTarget:
         self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
     ) -> None:
         """Deliver a reply to its consumer. No queue receives the message, so a mandatory one is also returned."""
+        self._replies.sending_vhosts.add(channel.connection.vhost)
         self._replies.deliver(self._address, route, header, body)
         if mandatory:
             channel.returned(route, header, body)
