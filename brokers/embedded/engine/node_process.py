@@ -15,7 +15,6 @@ from collections.abc import Callable
 from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.memory import MemoryBudget
-from brokers.embedded.engine.core.pacing import STEP_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.links.api import LinksApi
 from brokers.embedded.engine.management.assembly import ManagementAssembly
@@ -147,7 +146,10 @@ class Node:
         while self.scheduler.now() < deadline:
             # Messages acknowledged during a leader change would be redelivered unless the new leader learns
             # of it.
-            if not any(proxy.settling for proxy in self.queues.proxies.values()):
+            is_settling = any(proxy.settling for proxy in self.queues.proxies.values())
+            if not (
+                is_settling or any(client.is_write_deferred for client in self.sockets.by_connection.values())
+            ):
                 break
             await asyncio.sleep(TICK_S)
         self.lease.release()
@@ -184,14 +186,13 @@ class Node:
             if self.queues.has_held_deliveries:
                 self.queues.resume_deliveries()
             self.queues.flush_proxies()
-            # Held deliveries count against the turn, but Raft and the queues always get one step.
-            deadline = max(started_at + MAX_TURN_S, time.monotonic() + STEP_S)
+            deadline = started_at + MAX_TURN_S  # Raft and the queues get one step even after it.
             self._process(deadline)
             if self.replication.has_unwritten_records:
                 self.replication.write()
                 if self.replication.has_work and time.monotonic() < deadline:
                     self._process(deadline)
-            if time.monotonic() > started_at + MAX_TURN_S:
+            if time.monotonic() > deadline:
                 self.scheduler.slice.record(started_at, "replication, publishes and deliveries")
             self.scheduler.end_turn()
             self.queues.restart_delivery_slice()

@@ -172,12 +172,13 @@ def test_cheap_publishes_of_many_connections_are_spread_over_turns() -> None:
         broker.slice.run_deferred()
 
 
-def test_input_with_an_ack_does_not_yield_like_a_publisher() -> None:
+@pytest.mark.parametrize("result_bytes", [1, 4 * MAX_SEARCHED_BYTES])
+def test_input_with_an_ack_does_not_yield_like_a_publisher(result_bytes: int) -> None:
     broker = RecordingBroker()
     worker, publisher = open_client(broker=broker), open_client(broker=broker)
     broker.cost = TIME_SLICE_S
     publisher.receive(publish(1))
-    worker.receive(publish(1) + method_frame(1, m.BasicAck(1)))
+    worker.receive(publish(1, bytes(result_bytes)) + method_frame(1, m.BasicAck(1)))
     assert len(published(worker)) == 2
 
 
@@ -194,9 +195,14 @@ def test_the_middle_of_a_large_body_yields_like_a_publish() -> None:
     assert len(published(first)) == 2
 
 
-def test_only_the_start_of_waiting_input_is_searched() -> None:
+def test_only_the_ends_of_waiting_input_are_searched() -> None:
+    buffer, filler = ReadBuffer(), bytes(MAX_SEARCHED_BYTES)
+    buffer.add(filler.join([b"first", b"middle", b"last"]))
+    assert [buffer.has_near_ends(marker) for marker in (b"first", b"middle", b"last")] == [True, False, True]
+
+
+@pytest.mark.parametrize("ack", [method_frame(1, m.BasicNack(1)), b"\x40\x02\x00\x01", b"ACK\nid:1\n\n\0"])
+def test_many_acknowledgements_are_not_taken_for_publishes(ack: bytes) -> None:
     buffer = ReadBuffer()
-    for chunk in (bytes(MAX_SEARCHED_BYTES - 4), b"near", b"far"):
-        buffer.add(chunk)
-    assert buffer.has_near_start(b"near")
-    assert not buffer.has_near_start(b"far")
+    buffer.add(ack * MAX_SEARCHED_BYTES)
+    assert not buffer.seems_to_publish

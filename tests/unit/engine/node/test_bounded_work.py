@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import pairwise, product
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from brokers.embedded.engine import node_process
 from brokers.embedded.engine.control.protocol import ControlError, encode
 from brokers.embedded.engine.control.server import ROWS_PER_SLICE, encode_cooperatively
 from brokers.embedded.engine.core.amqp import methods as m
@@ -28,7 +31,7 @@ from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.replication import Replication
 from brokers.embedded.engine.node.listeners import amqp
 from brokers.embedded.engine.node.queues import dead_letters, delays, leadership_checks, manager
-from brokers.embedded.engine.node.scheduler import Phase
+from brokers.embedded.engine.node.scheduler import TICK_S, Phase
 from brokers.embedded.engine.node_process import Node
 from brokers.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -397,6 +400,73 @@ def test_large_writes_to_many_sockets_are_spread_over_iterations_in_order(
         await until(lambda: all(streams[client] == large + b"last" for client in clients))
         assert not streams[lost]
         assert not any(client.socket.is_congested for client in clients)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ending", ["eof", "shutdown"])
+def test_deferred_output_is_written_before_the_end(
+    run: Run, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, stream = await broker.connect(), bytearray()
+        large = bytes(2 * amqp.SMALL_WRITE_BYTES)
+        monkeypatch.setattr(client, "write", stream.extend)
+        monkeypatch.setattr(amqp, "MAX_FLUSH_BYTES", 0)
+        with monkeypatch.context() as patch:
+            patch.setattr(TimeSlice, "defer", lambda *args: None)
+            client.socket.connection.write(large)
+            broker.node.sockets.flush()
+        if ending == "shutdown":
+            # The write's time slice comes only after the shutdown has waited once more than it always does.
+            monkeypatch.setattr(broker.node.lease, "release", lambda: stream.extend(b"end"))
+            asyncio.get_running_loop().call_later(3 * TICK_S, client.socket.eof_received)
+            await broker.node.stop()
+            monkeypatch.setattr(broker.node, "stop", partial(asyncio.sleep, 0))
+        else:
+            client.socket.eof_received()
+        assert stream.startswith(large)
+
+    run(scenario)
+
+
+def test_a_turn_that_is_past_its_deadline_still_confirms(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q", durable=True), m.ConfirmSelect())
+        monkeypatch.setattr(node_process, "MAX_TURN_S", 0)
+        client.send(publish(1, exchange="", routing_key="q"))
+        await client.expect(m.BasicAck)
+
+    run(scenario)
+
+
+def test_only_amqp_clients_may_consume_direct_replies(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        client.socket.connection.protocol = "STOMP"
+        client.send(m.BasicConsume("amq.rabbitmq.reply-to", no_ack=True))
+        assert (await client.expect(m.ChannelClose)).reply_code == 406
+
+    run(scenario)
+
+
+def test_a_backlog_of_direct_replies_throttles_only_their_virtual_host(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, alarms, flow = await broker.connect(), broker.node.alarms, broker.node.broker.flow
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                alarms, "_peers", SimpleNamespace(connections=[2], is_backlogged=lambda *args: True)
+            )
+            alarms.tick()
+            assert not flow.is_blocking
+            assert not flow.vhosts
+            client.send(publish(1, exchange="", routing_key="amq.rabbitmq.reply-to.2.x"))
+            await until(lambda: flow.vhosts == {"/": ""})
+            assert not flow.is_blocking
+        await until(lambda: not flow.vhosts)
 
     run(scenario)
 

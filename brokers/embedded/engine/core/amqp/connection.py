@@ -77,20 +77,20 @@ class ReadBuffer:
     def __bool__(self) -> bool:
         return bool(self._chunks)
 
-    def has_near_start(self, marker: bytes) -> bool:
-        """Return whether one of the reads contains ``marker`` within the first ``MAX_SEARCHED_BYTES`` of input."""
-        remaining = MAX_SEARCHED_BYTES
-        for chunk in self._chunks:
-            if chunk.find(marker, 0, remaining) >= 0:
-                return True
-            if (remaining := remaining - len(chunk)) <= 0:
-                break
-        return False
+    def has_near_ends(self, marker: bytes) -> bool:
+        """Search the first read's start and the last read's end for ``marker``, each for ``MAX_SEARCHED_BYTES``."""
+        chunks = self._chunks
+        return bool(chunks) and (
+            chunks[0].find(marker, 0, MAX_SEARCHED_BYTES) >= 0
+            or chunks[-1].find(marker, -MAX_SEARCHED_BYTES) >= 0
+        )
 
     @property
     def seems_to_publish(self) -> bool:
-        """True if the input has a ``basic.publish``, or is so large that it probably has a message body."""
-        return self.size > MAX_SEARCHED_BYTES or self.has_near_start(PUBLISH)
+        """True if the input continues the content of an AMQP message, or seems to have a ``basic.publish``."""
+        return self.has_near_ends(PUBLISH) or (
+            bool(self._chunks) and self._chunks[0].startswith(_CONTENT_FRAMES)
+        )
 
     def add(self, data: bytes) -> None:
         chunks = self._chunks
@@ -120,6 +120,7 @@ class ReadBuffer:
 __all__ = ["Connection", "ConnectionSettings", "ConnectionState"]
 
 _NO_LIMIT: Final = 2**32
+_CONTENT_FRAMES: Final = bytes([c.FRAME_HEADER]), bytes([c.FRAME_BODY])
 _ACK: Final = b"\x00\x3c\x00\x50"
 """The class and method IDs of ``basic.ack``."""
 _HEADER, _RUNNING, _CLOSED = ConnectionState.HEADER, ConnectionState.RUNNING, ConnectionState.CLOSED
@@ -617,7 +618,7 @@ class Connection:
         Such input waits for other connections. A consumer gets at most one prefetch window per event loop
         iteration, so it would otherwise fall behind the publishers.
         """
-        return self._read_buffer.seems_to_publish and not self._read_buffer.has_near_start(_ACK)
+        return self._read_buffer.seems_to_publish and not self._read_buffer.has_near_ends(_ACK)
 
     def _protocol_header(self, buf: bytes) -> bytes:
         """Validate the protocol header and return the bytes after it, or nothing if it is incomplete or invalid."""

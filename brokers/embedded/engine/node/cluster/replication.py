@@ -485,7 +485,9 @@ class Replication:
 
     def _apply(self, state_machines: StateMachines, deadline: float) -> None:
         """Apply committed entries: those of the metadata first, for one step, and then those of the queues."""
-        unapplied = self._unapplied
+        if not (unapplied := self._unapplied):
+            return
+        deadline = max(deadline, time.monotonic() + STEP_S)  # Other work must not starve the confirms.
         if METADATA_GROUP in unapplied:
             started_at = time.monotonic()
             self._apply_group(METADATA_GROUP, state_machines, started_at + STEP_S)

@@ -117,7 +117,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self._backlog: deque[bytes | memoryview] = deque()
         """Output that has not been passed to the transport yet."""
         self._backlog_bytes = 0
-        self._is_write_deferred = False
+        self.is_write_deferred = False
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
         self._has_withheld_credit = False
@@ -166,6 +166,12 @@ class AmqpSocket(asyncio.BufferedProtocol):
         """The negotiated protocol version and cipher suite, or None without TLS."""
         session = None if self._transport is None else self._transport.get_extra_info("ssl_object")
         return None if session is None else (session.version(), session.cipher()[0])
+
+    def eof_received(self) -> None:
+        if (
+            self.is_write_deferred
+        ):  # The client may still read, and the transport closes after its own buffer.
+            self._write_deferred()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -350,11 +356,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
             else:
                 self._backlog += output
                 self._backlog_bytes += size
-        if self._backlog and not self._is_writing_paused and not self._is_write_deferred:
+        if self._backlog and not self._is_writing_paused and not self.is_write_deferred:
             if may_write_much:
                 self._write_backlog(transport)
             else:
-                self._is_write_deferred = True
+                self.is_write_deferred = True
                 self._broker.slice.defer(self._write_deferred, self, connection.vhost)
         was_closed = connection.is_closed
         unsent_bytes = transport.get_write_buffer_size() + self._backlog_bytes
@@ -411,7 +417,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
         return self.connection.take_output()
 
     def _write_deferred(self) -> None:
-        self._is_write_deferred = False
+        self.is_write_deferred = False
         if self._backlog and self._transport is not None and not self._is_writing_paused:
             self.connection.call_isolated(self._write_backlog, self._transport)
             self._wake()  # A flush updates the connection's memory.
