@@ -127,4 +127,5 @@ def iter_copies(segment_path: Path, salt: int) -> Iterator[tuple[int, RecordCopy
         payload = data[payload_start:end]
         is_intact = data[end : end + _U32.size] == _U32.pack(crc32(payload))
         yield offset, RecordCopy(header, payload if is_intact else b"")
-        start = end + _U32.size if is_intact else start + 1
+        # The next item's leading zeros can complete a torn checksum.
+        start = end + 1 if is_intact else start + 1

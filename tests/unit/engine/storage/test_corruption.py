@@ -509,12 +509,13 @@ def test_outdated_log_ends_before_the_last_synced_position(tmp_path: Path, lost:
     assert LogHarness(folder).images[1].damaged is not None
 
 
-def test_a_torn_item_does_not_hide_the_next_copy(tmp_path: Path) -> None:
+@pytest.mark.parametrize("payload", [b"", b"data"])
+def test_a_torn_item_does_not_hide_the_next_copy(tmp_path: Path, payload: bytes) -> None:
     path, salt = tmp_path / "00000001.log", 7
     first, second = (
-        copies.pack_copy(offset, fmt.pack_header(1, 0, 1, 1, 1, 4, 1, 0, salt + offset), b"data")
+        copies.pack_copy(offset, fmt.pack_header(1, 0, 1, 1, 1, len(payload), 1, 0, salt + offset), payload)
         for offset in (100, 200)
     )
     for size in range(len(first)):
         copies.copy_path(path).write_bytes(fmt.pack_segment_header(1, salt) + first[:size] + second)
-        assert copies.read_copies(path, salt)[200].payload == b"data"
+        assert copies.read_copies(path, salt)[200].payload == payload
