@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import pairwise, product
@@ -410,7 +411,7 @@ def test_deferred_output_is_written_before_the_end(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         client, stream = await broker.connect(), bytearray()
-        large = bytes(2 * amqp.SMALL_WRITE_BYTES)
+        large = bytes(2 * amqp.WRITE_HIGH_WATER_BYTES)
         monkeypatch.setattr(client, "write", stream.extend)
         monkeypatch.setattr(amqp, "MAX_FLUSH_BYTES", 0)
         with monkeypatch.context() as patch:
@@ -426,6 +427,18 @@ def test_deferred_output_is_written_before_the_end(
         else:
             client.socket.eof_received()
         assert stream.startswith(large)
+
+    run(scenario)
+
+
+def test_waiting_output_uses_little_more_memory_than_it_is_charged(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        socket = (await broker.connect()).socket
+        socket.pause_writing()
+        socket.connection.out += [bytes(8)] * (amqp.WRITE_HIGH_WATER_BYTES // 4)
+        socket.flush()
+        assert sum(map(sys.getsizeof, socket._backlog)) < 1.2 * socket.unsent_bytes
+        socket.connection_lost(None)
 
     run(scenario)
 

@@ -103,6 +103,31 @@ def test_slow_peer_causes_backpressure_without_losing_the_connection(tmp_path: P
     asyncio.run(run())
 
 
+def test_expensive_input_gets_one_read_per_iteration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = list(range(1000, 1400))
+
+    async def run() -> None:
+        first, second = await start_pair(tmp_path)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            await first.connected.wait()
+            await second.connected.wait()
+            connection = second.peers.connections[first.me.id]
+            monkeypatch.setattr(peers_module, "READ_SLICE_S", 0)
+            connection.data_received(b"\0\0\0\1" + bytes([LEASE]))
+            assert not connection.transport.is_reading()
+            for size in sizes:
+                first.peers.send(second.me.id, QUEUE, [bytes(size)], 1)
+            first.peers.flush()
+            while len(second.frames) <= len(sizes):
+                second.frame_received.clear()
+                await second.frame_received.wait()
+        assert second.frames[1:] == [(QUEUE, size) for size in sizes]
+        await first.peers.close()
+        await second.peers.close()
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("format_", [NEWEST_FORMAT, NEWEST_FORMAT + 1])
 def test_version_can_connect_to_the_next_one_until_the_cluster_format_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, format_: int

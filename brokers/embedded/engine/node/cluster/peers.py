@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import replace
@@ -51,6 +52,11 @@ OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cl
 OUTDATED_NODE_ERROR: Final = "this node's release is too old for the cluster's format; upgrade this node"
 MAX_CHANNEL_BACKLOG_BYTES = 8 << 20
 """Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
+READ_SLICE_S = 0.01
+"""Once the input from all peers has taken this long, each connection gets only one more read in the iteration.
+
+The flow control window limits bytes, but clients on other nodes determine how much work these bytes cause.
+"""
 REDIAL_INTERVAL_S: Final = 0.1
 CONNECT_TIMEOUT_S: Final = 2.0
 RELAY_AFTER_S: Final = 0.2
@@ -154,6 +160,7 @@ class PeerConnection(asyncio.Protocol):
             data = self._continue_handshake(data)
         if not data or self.closed:
             return
+        started_at = time.monotonic()
         try:
             for channel, frame, rest in self._inbox.frames(data):
                 self._dispatch(channel, frame, rest)
@@ -165,6 +172,15 @@ class PeerConnection(asyncio.Protocol):
             self.outbox.put(WINDOW_ACK, (_WINDOW_ACK_FRAME.pack(taken),))
         if taken is not None or self.outbox.is_window_full:
             self.flush()
+        if not self.via:  # A tunnel's input is part of a read from the relay.
+            self._peers.read_time_s += time.monotonic() - started_at
+            if self._peers.read_time_s >= READ_SLICE_S and not self.transport.is_closing():
+                self.transport.pause_reading()
+                asyncio.get_running_loop().call_soon(self._resume_reading)
+
+    def _resume_reading(self) -> None:
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
 
     def _dispatch(self, channel: int, frame: bytes, rest: bytes) -> None:
         if channel == WINDOW_ACK:
@@ -326,6 +342,8 @@ class Peers:
         self._on_peer_record = on_peer_record
         self.connections: dict[int, PeerConnection] = {}
         self._dirty: dict[PeerConnection, None] = {}
+        self.read_time_s = 0.0
+        """The time that the input from all peers has taken since the last ``flush``, which each turn calls."""
         self._server: asyncio.Server | None = None
         self._dialers: dict[int, asyncio.Task[None]] = {}
         self._closing = False
@@ -708,6 +726,7 @@ class Peers:
 
     def flush(self) -> None:
         """Write the queued messages of all peer connections to their sockets."""
+        self.read_time_s = 0.0
         if self._dirty:
             dirty, self._dirty = self._dirty, {}
             for connection in dirty:

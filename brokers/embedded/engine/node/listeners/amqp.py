@@ -52,6 +52,8 @@ It also limits each write, because the transport copies the data.
 MAX_FLUSH_BYTES = 4 << 20
 """Once a flush of all sockets has written this much, writes above ``SMALL_WRITE_BYTES`` wait for a time slice."""
 SMALL_WRITE_BYTES = 64 << 10
+MIN_MEAN_PART_BYTES = 256
+"""Waiting output with smaller parts is joined, because its owner is not charged for the overhead of each part."""
 STOP_READING_ABOVE_BYTES = 64 << 20
 """Above this many unsent bytes, or its share of the memory, the node also stops reading from the socket."""
 READ_BYTES_RANGE = 4 << 10, 256 << 10
@@ -168,10 +170,11 @@ class AmqpSocket(asyncio.BufferedProtocol):
         return None if session is None else (session.version(), session.cipher()[0])
 
     def eof_received(self) -> None:
-        if (
-            self.is_write_deferred
-        ):  # The client may still read, and the transport closes after its own buffer.
-            self._write_deferred()
+        # The client may still read, and the transport sends only its own buffer before it closes.
+        if self.is_write_deferred and self._transport is not None:
+            self._transport.writelines(self._backlog)
+            self._backlog.clear()
+            self._backlog_bytes = 0
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
@@ -354,7 +357,7 @@ class AmqpSocket(asyncio.BufferedProtocol):
             ):
                 self._write(transport, b"".join(output))
             else:
-                self._backlog += output
+                self._backlog += output if size > MIN_MEAN_PART_BYTES * len(output) else (b"".join(output),)
                 self._backlog_bytes += size
         if self._backlog and not self._is_writing_paused and not self.is_write_deferred:
             if may_write_much:
