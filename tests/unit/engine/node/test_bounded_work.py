@@ -411,7 +411,7 @@ def test_deferred_output_is_written_before_the_end(
 ) -> None:
     async def scenario(broker: Broker) -> None:
         client, stream = await broker.connect(), bytearray()
-        large = bytes(2 * amqp.WRITE_HIGH_WATER_BYTES)
+        large = bytes(2 * amqp.SMALL_WRITE_BYTES)
         monkeypatch.setattr(client, "write", stream.extend)
         monkeypatch.setattr(amqp, "MAX_FLUSH_BYTES", 0)
         with monkeypatch.context() as patch:

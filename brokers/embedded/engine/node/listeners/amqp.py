@@ -171,10 +171,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
 
     def eof_received(self) -> None:
         # The client may still read, and the transport sends only its own buffer before it closes.
-        if self.is_write_deferred and self._transport is not None:
-            self._transport.writelines(self._backlog)
-            self._backlog.clear()
-            self._backlog_bytes = 0
+        if self.is_write_deferred:
+            self._write_deferred()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
