@@ -25,8 +25,11 @@ from brokers.embedded.engine.core.peer_messages import batch_header
 FRAGMENT_BYTES = 64 << 10
 MIN_WINDOW_BYTES = 512 << 10
 """Initial limit on unacknowledged bytes. Beyond it, only urgent frames (those without an ordering key) are sent."""
-MAX_WINDOW_BYTES = 8 << 20
-"""The window grows up to this size while either node is short of CPU time."""
+MAX_WINDOW_BYTES = 4 << 20
+"""The window grows up to this size while either node is short of CPU time.
+
+Heartbeats and leases wait behind up to one window, which a busy receiver reads over several iterations.
+"""
 MAX_FRAME_BYTES: Final = 512 << 20
 
 FIRST_FRAGMENT: Final = 126

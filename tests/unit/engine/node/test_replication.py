@@ -58,7 +58,7 @@ def test_entries_pinned_for_a_follower_are_released_when_unpinned(replication: R
 
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_recreated_group_does_not_apply_entries_of_its_predecessor(
-    replication: Replication, is_leader: bool
+    replication: Replication, is_leader: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ready = [Ready(0, [], [], [], [Committed(7, 5, 9)], [], [])]
     replication.multi = cast(
@@ -73,6 +73,7 @@ def test_recreated_group_does_not_apply_entries_of_its_predecessor(
         ),
     )
     peers, machines = cast(Peers, None), cast(StateMachines, None)
+    monkeypatch.setattr("brokers.embedded.engine.node.cluster.replication.STEP_S", 0)
     replication.turn(peers, machines, 0.0)  # the deadline leaves no time to apply entries
     replication.remove_group(7)
     replication.tick(0.0)

@@ -52,7 +52,7 @@ OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cl
 OUTDATED_NODE_ERROR: Final = "this node's release is too old for the cluster's format; upgrade this node"
 MAX_CHANNEL_BACKLOG_BYTES = 8 << 20
 """Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
-READ_SLICE_S = 0.01
+READ_SLICE_S = 0.02
 """Once the input from all peers has taken this long, each connection gets only one more read in the iteration.
 
 The flow control window limits bytes, but clients on other nodes determine how much work these bytes cause.

@@ -419,8 +419,8 @@ class Replication:
     def turn(self, peers: Peers, state_machines: StateMachines, deadline: float) -> None:
         """Perform the pending Raft work: append to the log, send messages and apply entries.
 
-        Committed entries are applied until ``deadline`` (``time.monotonic``) and the rest in the next call,
-        because thousands of groups may have entries after an election.
+        Committed entries are applied until ``deadline`` (``time.monotonic``), or else for ``STEP_S``. The rest
+        waits for the next call, because thousands of groups may have entries after an election.
         """
         ready = self.multi.take_ready()
         if ready is None:
