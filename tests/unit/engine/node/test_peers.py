@@ -15,7 +15,7 @@ from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.core.peer_stream import MIN_WINDOW_BYTES
 from brokers.embedded.engine.node.clocks import SteadyClock
 from brokers.embedded.engine.node.cluster import peers as peers_module
-from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, QUEUE, Peers
+from brokers.embedded.engine.node.cluster.peers import LEASE, MAX_CHANNEL_BACKLOG_BYTES, QUEUE, REPLY, Peers
 from brokers.embedded.engine.storage.sync_marker import SyncMarker
 from tests.cluster.harness import free_base_port
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -89,6 +89,9 @@ def test_slow_peer_causes_backpressure_without_losing_the_connection(tmp_path: P
             assert first.connected.is_set()
             assert first.peers.is_backlogged(second.me.id, QUEUE)
             assert not first.peers.is_backlogged(second.me.id, LEASE)
+            first.peers.send(second.me.id, REPLY, [large, large], 1)
+            assert first.peers.is_backlogged(second.me.id, REPLY)
+            first.peers.drop(second.me.id, REPLY, 1)
             connection = first.peers.connections[second.me.id]
             assert 300 * MEGABYTE - connection.outbox.waiting[QUEUE] < MAX_CHANNEL_BACKLOG_BYTES // 8
             reading.resume_reading()

@@ -52,6 +52,8 @@ OUTDATED_PEER_ERROR: Final = "the peer runs a release that is too old for the cl
 OUTDATED_NODE_ERROR: Final = "this node's release is too old for the cluster's format; upgrade this node"
 MAX_CHANNEL_BACKLOG_BYTES = 8 << 20
 """Backlog per peer and channel above which producers must pause. See ``Peers.is_backlogged``."""
+MAX_REPLY_BACKLOG_BYTES: Final = 1 << 20
+"""The smaller backlog for direct replies. They have no other flow control, and other channels wait behind them."""
 READ_SLICE_S = 0.02
 """Once the input from all peers has taken this long, each connection gets only one more read in the iteration.
 
@@ -699,7 +701,8 @@ class Peers:
     def is_backlogged(self, node: int, channel: int) -> bool:
         """Return whether producers must pause because too much of ``channel`` is queued for ``node``."""
         connection = self.connections.get(node)
-        return connection is not None and connection.outbox.waiting[channel] > self._max_backlog_bytes
+        size = 0 if connection is None else connection.outbox.waiting[channel]
+        return size > self._max_backlog_bytes or (channel == REPLY and size > MAX_REPLY_BACKLOG_BYTES)
 
     def drop(self, node: int, channel: int, lane: Hashable) -> None:
         """Discard the unsent messages for ``node`` that have this channel and ordering key (``lane``)."""
