@@ -188,6 +188,12 @@ class Faults:
             status = leader.multi.status(group)
             if len(status.membership.voters) < 3 or self._has_pending_membership_change(group, status.commit):
                 return False
+            # Unlike ``next_membership``, ``_members`` can promote a learner without a log, which grants no vote.
+            joined = [
+                world.nodes[voter] for voter in status.membership.voters if voter > world.options.voters
+            ]
+            if not all((store := node.disk.durable.get(group)) and store.last for node in joined):
+                return False
         return True
 
     def _has_pending_membership_change(self, group: int, commit: int) -> bool:
