@@ -25,7 +25,13 @@ SEEDS = [
     for index in range(SEED_COUNT)
 ]
 REGRESSION_SEEDS = (61439554, 61439561, 61439570)
-"""Every seed that has failed. Never remove one."""
+"""Every seed that has failed, except for those in ``OPEN_SEEDS``. Never remove one."""
+OPEN_SEEDS = {
+    124280769: "An auto-delete queue dead-letters its overflow when its last consumer's channel closes.",
+    124280771: "Only RabbitMQ marks a message that was rejected from a quorum queue as redelivered.",
+    124280780: "Only RabbitMQ's quorum queues exceed x-max-length before they reject publishes.",
+}
+"""Seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +55,16 @@ def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     assert mismatch is None, f"the shrunk program is:\n{mismatch}"
 
 
-@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *REGRESSION_SEEDS,
+        *(
+            pytest.param(seed, marks=(pytest.mark.extended, pytest.mark.xfail(strict=True, reason=reason)))
+            for seed, reason in OPEN_SEEDS.items()
+        ),
+    ],
+)
 def test_regression_seed_passes(runner: Runner, seed: int) -> None:
     test_both_brokers_agree(runner, seed)
 
