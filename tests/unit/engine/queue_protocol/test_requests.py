@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from types import MappingProxyType
 from typing import cast
+from unittest.mock import patch
+
+import pytest
 
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
@@ -12,6 +15,7 @@ from brokers.embedded.engine.core.messages.table_values import Arguments
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.outbox import PendingRequests
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import Confirms, FakeConsumer, World
 
 
@@ -251,3 +255,46 @@ def test_message_stays_in_the_queue_when_its_get_has_timed_out() -> None:
     getter.get()
     world.settle()
     assert [delivery[1] for delivery in getter.holder.received] == [False]
+
+
+def build_request(group: int, number: int, is_get: bool) -> m.Message:
+    return m.Get(group, number, False) if is_get else m.Prepare(group, number)
+
+
+def build_cancellation(group: int, number: int, is_get: bool) -> m.Message:
+    return m.Detach(group, number, True) if is_get else m.Withdraw(group, number)
+
+
+def count_responses(output: list[m.Message]) -> int:
+    return sum(isinstance(message, m.Prepared | m.GetResponse) for message in output)
+
+
+@pytest.mark.parametrize("is_get", [False, True], ids=["purge", "get"])
+@pytest.mark.parametrize("awaits_commit", [False, True])
+def test_abandoned_requests_are_dropped_in_one_search(is_get: bool, awaits_commit: bool) -> None:
+    queue = SteppedQueue()
+    leader = queue.leader
+    if awaits_commit:
+        queue.publish(b"body")
+        queue.turn()
+    for number in range(101):
+        leader.receive(2, build_request(leader.group, number, is_get))
+    if awaits_commit:
+        assert queue.turn() == []
+    with patch.object(PendingRequests, "drop", autospec=True, side_effect=PendingRequests.drop) as search:
+        for number in range(100):
+            leader.receive(2, build_cancellation(leader.group, number, is_get))
+        output = queue.turn() + queue.commit() + queue.commit()
+    assert (search.call_count, count_responses(output)) == (1, 1)
+
+
+@pytest.mark.parametrize("is_get", [False, True], ids=["purge", "get"])
+def test_a_cancellation_applies_only_to_the_earlier_request_of_its_kind_and_node(is_get: bool) -> None:
+    queue = SteppedQueue()
+    leader, group = queue.leader, queue.leader.group
+    leader.receive(2, build_request(group, 7, is_get))
+    leader.receive(2, build_request(group, 7, not is_get))
+    leader.receive(1, build_request(group, 7, is_get))
+    leader.receive(2, build_cancellation(group, 7, is_get))
+    leader.receive(2, build_request(group, 7, is_get))
+    assert count_responses(queue.turn()) == 3

@@ -173,9 +173,7 @@ class Attachments:
             self._check_last_consumer()
             return
         if message.release:
-            self._requests.drop(
-                lambda n, request: isinstance(request, m.Get) and key == (n, request.consumer)
-            )
+            self._requests.cancel_gets(node, message.consumer)
             self._remove_consumer(key, ReturnReason.LOST if message.is_evicted else None)
             return
         consumer = self._dispatcher.attached.get(key)

@@ -91,6 +91,7 @@ class Deliveries:
 
     def on_get(self, node: int, message: m.Get) -> None:
         self._limits.mark_used()
+        self._requests.prepare_for(node, message)
         self._attachments.release_lost_get((node, message.consumer))
         if self._dispatcher.groups is not None and self._dispatcher.settling:
             # A client that acks a message and then calls basic.get must see the group's next message.

@@ -500,7 +500,10 @@ class QueueLeader:
         # Confirms depend only on commits, so none of the early returns below may delay them.
         self.publishes.send_confirms()
         # Deferred messages can change the consumers, credit and requests on which the rest depends.
-        if self._backlog and self._process_backlog():
+        has_backlog = bool(self._backlog) and self._process_backlog()
+        # No later phase may serve a request whose client has left.
+        self._requests.drop_canceled()
+        if has_backlog:
             return True
         # Taken before the waits below, or a deadline that has passed would keep ``due`` in the past.
         close_deadline = self.commands.take_close_deadline(now)

@@ -9,6 +9,12 @@ from brokers.embedded.engine.core.queue_protocol import messages as m
 Command = m.Query | m.Close | m.Prepare
 Request = m.Get | Command
 """A message to the queue leader that expects a response."""
+_RequestKey = tuple[int, bool, int]
+"""The sender, whether the request is a ``Get``, and its consumer's number or else its own."""
+
+
+def _key_of(node: int, request: Request) -> _RequestKey:
+    return (node, True, request.consumer) if isinstance(request, m.Get) else (node, False, request.request)
 
 
 class Outbox:
@@ -72,6 +78,25 @@ class PendingRequests:
         """Requests that arrived after uncommitted publishes. Their responses must reflect those publishes."""
         self.after_settlements: list[tuple[int, m.Get]] = []
         """Gets that arrived after uncommitted settlements, which may release the next message of a group."""
+        self._canceled: set[_RequestKey] = set()
+        """The requests that ``drop_canceled`` has yet to drop. A search for each one would take quadratic time."""
+
+    def cancel_gets(self, node: int, consumer: int) -> None:
+        self._canceled.add((node, True, consumer))
+
+    def cancel_command(self, node: int, number: int) -> None:
+        self._canceled.add((node, False, number))
+
+    def drop_canceled(self) -> None:
+        """Drop the canceled requests in one search. Call this before serving any request."""
+        if canceled := self._canceled:
+            self._canceled = set()
+            self.drop(lambda node, request: _key_of(node, request) in canceled)
+
+    def prepare_for(self, node: int, request: Request) -> None:
+        """Ensure that no earlier cancellation applies to ``request``. Call this before adding it."""
+        if self._canceled and _key_of(node, request) in self._canceled:
+            self.drop_canceled()
 
     def drop(self, should_drop: Callable[[int, Request], bool]) -> None:
         """Drop all requests that match ``should_drop``, including those that wait for a commit."""

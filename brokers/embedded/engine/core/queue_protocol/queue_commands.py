@@ -68,6 +68,7 @@ class QueueCommands:
 
     def on_request(self, node: int, message: Command) -> None:
         self._limits.mark_used()
+        self._requests.prepare_for(node, message)
         if self._publishes.uncommitted_count:
             self._requests.after_publishes.append((node, message))
         else:
@@ -75,11 +76,7 @@ class QueueCommands:
 
     def on_withdraw(self, node: int, message: m.Withdraw) -> None:
         self._prepared.pop((node, message.request), None)
-        self._requests.drop(
-            lambda n, command: (
-                n == node and isinstance(command, Command) and command.request == message.request
-            )
-        )
+        self._requests.cancel_command(node, message.request)
 
     def take_close_deadline(self, now: int) -> int:
         """Return and reset the time (ms) until which an if-empty delete may wait. ``serve`` may set it again."""
