@@ -290,7 +290,8 @@ class FederatedQueueLink(_FederationLink):
                     await asyncio.sleep(delay_s)
             while not can_resume():
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self.wait_until(can_resume), max(1, self.spec.reconnect_delay_s))
+                    async with asyncio.timeout(max(1, self.spec.reconnect_delay_s)):
+                        await self.wait_until(can_resume)
                 # Without a consumer, the link is not notified when the upstream queue is deleted.
                 await declare_if_missing(source.call, declaration)
             await self._subscribe(source, declaration.queue, {"x-priority": -1})

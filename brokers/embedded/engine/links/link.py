@@ -99,7 +99,7 @@ class Link(ABC):
         self._delivered = 0
         """The deliveries of the current source connection."""
         self._discarded = 0
-        """The part of ``_delivered`` that an eviction has discarded."""
+        """The part of ``_delivered`` that an eviction or a stop has discarded."""
         self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
         self._may_have_consumer = False
@@ -267,15 +267,15 @@ class Link(ABC):
             task.cancel()
         for client in self._clients.values():
             client.abort()
-        self.forwarder.discard_all()
-        self._memory.resize(0)
+        self._discard_messages()
         if is_deleted:
             await self._try_shutdown_step(self.clean_up(), CLEANUP_TIMEOUT_S)
             self._report_event("removed")
 
     async def _try_shutdown_step(self, step: Awaitable[None], timeout_s: float) -> None:
         try:
-            await asyncio.wait_for(step, timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await step
         except Exception as error:
             _log.warning("%s did not stop gracefully: %r", self, describe_error(error))
 
@@ -513,10 +513,14 @@ class Link(ABC):
     def _evict(self) -> bool:
         for client in self._clients.values():
             client.evict(self._memory)
+        self._discard_messages()
+        return True
+
+    def _discard_messages(self) -> None:
+        # ``_consume_from`` may end only afterward, and must not count these messages as handled.
         self._discarded += len(self.forwarder.unacked)
         self.forwarder.discard_all()
         self._memory.resize(0)
-        return True
 
     def update_status(self) -> None:
         """Refresh ``row``, and report a change of the state. The supervisor calls this periodically."""

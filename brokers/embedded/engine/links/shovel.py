@@ -244,7 +244,8 @@ class Shovel(Link):
         forward, source.on_message = source.on_message, messages.append
         await self.consume(source, self._queue, 1, arguments | {OFFSET_ARGUMENT: offset})
         with suppress(TimeoutError):
-            await asyncio.wait_for(self.wait_until(lambda: messages), REREAD_TIMEOUT_S)
+            async with asyncio.timeout(REREAD_TIMEOUT_S):
+                await self.wait_until(lambda: messages)
         await self.cancel(source)
         source.on_message = forward
         if not messages:

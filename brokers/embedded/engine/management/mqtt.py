@@ -294,7 +294,8 @@ class MqttApi(ManagementApi):
             publisher.publish(number, (target,), route, template.fill(header, recipient), body, is_copy=True)
         # The proxy keeps the copies that take longer, so repeating them would multiply them.
         with suppress(TimeoutError):
-            await asyncio.wait_for(publisher.drain(), AWAIT_RETAINED_TIMEOUT_S)
+            async with asyncio.timeout(AWAIT_RETAINED_TIMEOUT_S):
+                await publisher.drain()
         return [command.sessions[number] for number in sorted(postponed | publisher.rejected)]
 
     async def do_mqtt_page_size(self, command: api.MeasureMqttPage, queue: LeaderQueue) -> int:

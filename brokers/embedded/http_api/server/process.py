@@ -75,7 +75,8 @@ class HttpServer:
             while not stopping.is_set():
                 self._state.default_headers = [(b"date", formatdate(usegmt=True).encode()), SERVER_HEADER]
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(stopping.wait(), POLL_INTERVAL_S)
+                    async with asyncio.timeout(POLL_INTERVAL_S):
+                        await stopping.wait()
                 await self._poll()
         finally:
             await self._close()

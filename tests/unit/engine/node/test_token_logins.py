@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import json
 import ssl
@@ -273,6 +274,19 @@ def test_a_withdrawn_key_is_dropped_without_a_login(
         issuer.publish("new")
         logins = broker.node.broker.token_logins
         await until(lambda: logins is not None and logins.keys.get("old") is None)
+
+    run(scenario)
+
+
+def test_refreshes_end_if_a_login_requests_one_while_the_node_stops(run: Run, issuer: Issuer) -> None:
+    async def scenario(broker: Broker) -> None:
+        await log_in(broker, issuer.token())
+        logins = broker.node.broker.token_logins
+        assert logins is not None
+        logins.keys.refresh("login", lambda: None)
+        await asyncio.sleep(0)
+        logins.keys.close()
+        await until(logins.keys._task.done)
 
     run(scenario)
 

@@ -183,7 +183,8 @@ class AuthChain:
             tokens.accept(connection, attempt.password, lambda is_accepted: checked.set())
             # A connection that closes while it waits for the signing keys gets no callback.
             with suppress(TimeoutError):
-                await asyncio.wait_for(checked.wait(), TOKEN_TIMEOUT_S)
+                async with asyncio.timeout(TOKEN_TIMEOUT_S):
+                    await checked.wait()
             if connection.token is not None:
                 user, tags = connection.token.user, connection.token.tags
         if tags is None or (self._logins.is_loopback_only(user) and not attempt.client.loopback):

@@ -78,7 +78,8 @@ class SigningKeys:
             for done in waiting.values():
                 done()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._refresh_requested.wait(), REFRESH_INTERVAL_S)
+                async with asyncio.timeout(REFRESH_INTERVAL_S):
+                    await self._refresh_requested.wait()
 
 
 def download_keys(settings: OAuthSettings) -> dict[str | None, SigningKey]:
