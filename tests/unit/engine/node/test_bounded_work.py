@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -420,8 +421,16 @@ def test_deferred_output_is_written_before_the_end(
             broker.node.sockets.flush()
         if ending == "shutdown":
             # The write's time slice comes only after the shutdown has waited once more than it always does.
+            sleep, wait_count = asyncio.sleep, itertools.count(1)
+
+            async def count_waits(delay_s: float) -> None:
+                if asyncio.current_task() is stopping and delay_s == TICK_S and next(wait_count) == 2:
+                    client.socket.eof_received()
+                await sleep(delay_s)
+
+            stopping = asyncio.current_task()
+            monkeypatch.setattr(asyncio, "sleep", count_waits)
             monkeypatch.setattr(broker.node.lease, "release", lambda: stream.extend(b"end"))
-            asyncio.get_running_loop().call_later(3 * TICK_S, client.socket.eof_received)
             await broker.node.stop()
             monkeypatch.setattr(broker.node, "stop", partial(asyncio.sleep, 0))
         else:
