@@ -27,6 +27,7 @@ from tests.cluster.machines import Machine, Machines, unavailable_reason
 MACHINE_COUNT = 3
 PUBLISH_INTERVAL_S = 0.1
 """Light traffic leaves more CPU for machines to start, which is the subject of these runs."""
+MAX_JOIN_ATTEMPTS = 3
 READY_LINE = "the cluster is ready"
 RUN_NODES_SCRIPT = """
 import json, sys
@@ -63,11 +64,23 @@ class MachineCluster(Cluster):
         machine.start("-c", RUN_NODES_SCRIPT, str(machine.home), json.dumps(options or [None] * 4))
 
     def join(self, machine: Machine, other: Machine) -> None:
-        """Add ``machine`` to the cluster with an invitation from ``other``."""
+        """Add ``machine`` to the cluster with an invitation from ``other``.
+
+        A replacement is refused while a second node is unreachable, as it can be just after a partition. The
+        refusal tells the operator to try again.
+        """
         inviting = next(node.name for node in self.config.nodes if node.host == other.address)
-        invitation = self.control.call("invite", node=inviting)["invitation"]
-        self.run_on(machine, None, self.port(machine), None, invitation)
-        machine.wait_for("joined the cluster; ")
+        for attempt in range(1, MAX_JOIN_ATTEMPTS + 1):
+            invitation = self.control.call("invite", node=inviting)["invitation"]
+            self.run_on(machine, None, self.port(machine), None, invitation)
+            try:
+                machine.wait_for("joined the cluster; ")
+            except AssertionError as error:
+                if attempt == MAX_JOIN_ATTEMPTS or "need for a quorum" not in str(error):
+                    raise
+                machine.halt()
+            else:
+                return
 
     def refresh_config(self, *machines: Machine) -> None:
         """Reload the mapping of nodes to machines. A replacement machine has a new node."""
