@@ -24,12 +24,10 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
-REGRESSION_SEEDS = (61439554, 61439561, 61439570)
+REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280771, 124280780)
 """Every seed that has failed, except for those in ``OPEN_SEEDS``. Never remove one."""
 OPEN_SEEDS = {
     124280769: "An auto-delete queue dead-letters its overflow when its last consumer's channel closes.",
-    124280771: "Only RabbitMQ marks a message that was rejected from a quorum queue as redelivered.",
-    124280780: "Only RabbitMQ's quorum queues exceed x-max-length before they reject publishes.",
 }
 """Seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
-from tests.peers.differential.programs import Publish, Step
+from tests.peers.differential.programs import Publish, Settle, Step
 from tests.peers.differential.session import Message, Observation
 
 
@@ -59,12 +59,30 @@ def _reports_user_id_first(mismatch: Mismatch) -> bool:
     )
 
 
-def _counts_fewer_quorum_consumers(mismatch: Mismatch) -> bool:
-    quorum_queues = {
-        action.queue
-        for _, action in mismatch.program
+def _find_quorum_queues(mismatch: Mismatch) -> dict[str, m.QueueDeclare]:
+    return {
+        action.queue: action
+        for _, action in reversed(mismatch.program)
         if isinstance(action, m.QueueDeclare) and action.arguments.get("x-queue-type") == "quorum"
     }
+
+
+def _rejects_at_max_length(mismatch: Mismatch) -> bool:
+    ours, theirs = mismatch.ours, mismatch.rabbitmq
+    overshot = {
+        name: ours.queues[name]
+        for name, declaration in _find_quorum_queues(mismatch).items()
+        if declaration.arguments.get("x-overflow") == "reject-publish"
+        and name in ours.queues
+        and ours.queues[name][0] == declaration.arguments.get("x-max-length")
+        and theirs.queues.get(name) == (ours.queues[name][0] + 1, ours.queues[name][1])
+    }
+    nacks = dict.fromkeys(theirs.confirms, False)
+    return bool(overshot) and replace(theirs, queues=theirs.queues | overshot, confirms=nacks) == ours
+
+
+def _counts_fewer_quorum_consumers(mismatch: Mismatch) -> bool:
+    quorum_queues = _find_quorum_queues(mismatch)
     ours, theirs = mismatch.ours, mismatch.rabbitmq
     adjusted = {
         name: (messages, min(consumers, ours.queues[name][1]))
@@ -105,19 +123,44 @@ def _accepts_type_after_missing_type(mismatch: Mismatch) -> bool:
     )
 
 
-def _removes_cc_from_dead_letters(mismatch: Mismatch) -> bool:
-    def without_cc(item: m.Method | Message) -> m.Method | Message:
-        if not isinstance(item, Message) or "x-death" not in (headers := item.properties.headers or {}):
-            return item
-        others = {name: value for name, value in headers.items() if name != "CC"}
-        return replace(item, properties=replace(item.properties, headers=others))
+def _without_header(message: Message, name: str) -> Message:
+    headers = {key: value for key, value in (message.properties.headers or {}).items() if key != name}
+    return replace(message, properties=replace(message.properties, headers=headers))
+
+
+def _differs_only_in_dead_letters(mismatch: Mismatch, adjust: Callable[[Message], Message]) -> bool:
+    """Return whether the brokers agree after ``adjust`` is applied to each of RabbitMQ's dead letters."""
+
+    def adjust_dead_letter(item: m.Method | Message) -> m.Method | Message:
+        if isinstance(item, Message) and "x-death" in (item.properties.headers or {}):
+            return adjust(item)
+        return item
 
     theirs = mismatch.rabbitmq
     replies, deliveries = (
-        {channel: list(map(without_cc, items)) for channel, items in by_channel.items()}
+        {channel: list(map(adjust_dead_letter, items)) for channel, items in by_channel.items()}
         for by_channel in (theirs.replies, theirs.deliveries)
     )
     return replace(theirs, replies=replies, deliveries=deliveries) == mismatch.ours
+
+
+def _removes_cc_from_dead_letters(mismatch: Mismatch) -> bool:
+    return _differs_only_in_dead_letters(mismatch, lambda message: _without_header(message, "CC"))
+
+
+def _resets_delivery_count_of_dead_letters(mismatch: Mismatch) -> bool:
+    def as_first_delivery(message: Message) -> Message:
+        headers = message.properties.headers or {}
+        if (
+            isinstance(message.method, m.BasicDeliver | m.BasicGetOk)
+            and headers.get("x-delivery-count")
+            and headers.get("x-last-death-queue") in _find_quorum_queues(mismatch)
+        ):
+            method = replace(message.method, redelivered=False)
+            return replace(_without_header(message, "x-delivery-count"), method=method)
+        return message
+
+    return _differs_only_in_dead_letters(mismatch, as_first_delivery)
 
 
 QUORUM_QUEUE = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-queue-type": "quorum"}))
@@ -181,6 +224,44 @@ DIFFERENCES = (
             ),
             Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(headers={"CC": ["q2"]}), b"")),
             Step(1, m.BasicGet("dead")),
+        ],
+    ),
+    Difference(
+        "dead-letter-delivery-count",
+        _resets_delivery_count_of_dead_letters,
+        [
+            Step(1, m.QueueDeclare("dead", durable=True, arguments={"x-queue-type": "quorum"})),
+            Step(
+                1,
+                m.QueueDeclare(
+                    "q1",
+                    durable=True,
+                    arguments={
+                        "x-queue-type": "quorum",
+                        "x-dead-letter-exchange": "",
+                        "x-dead-letter-routing-key": "dead",
+                    },
+                ),
+            ),
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"")),
+            Step(1, m.BasicConsume("q1", "c")),
+            Step(1, Settle(m.BasicReject(0, requeue=False), 0)),
+            Step(2, m.BasicConsume("dead", "c")),
+        ],
+    ),
+    Difference(
+        "quorum-max-length",
+        _rejects_at_max_length,
+        [
+            Step(
+                1,
+                m.QueueDeclare(
+                    "q1",
+                    durable=True,
+                    arguments={"x-queue-type": "quorum", "x-max-length": 1, "x-overflow": "reject-publish"},
+                ),
+            ),
+            *[Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b""))] * 2,
         ],
     ),
     Difference(
