@@ -24,12 +24,12 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
-REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280771, 124280780)
-"""Every seed that has failed, except for those in ``OPEN_SEEDS``. Never remove one."""
+REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780)
+"""Every seed that has failed. Never remove one."""
 OPEN_SEEDS = {
     124280769: "An auto-delete queue dead-letters its overflow when its last consumer's channel closes.",
 }
-"""Seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
+"""The regression seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ def test_both_brokers_agree(runner: Runner, seed: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        *REGRESSION_SEEDS,
+        *(seed for seed in REGRESSION_SEEDS if seed not in OPEN_SEEDS),
         *(
             pytest.param(seed, marks=(pytest.mark.extended, pytest.mark.xfail(strict=True, reason=reason)))
             for seed, reason in OPEN_SEEDS.items()
