@@ -36,6 +36,31 @@ def test_replica_being_replaced_may_become_the_only_desired_replica() -> None:
     assert not faults
 
 
+def test_leader_elected_before_the_metadata_has_its_queue_still_adds_the_other_replicas() -> None:
+    """After a forced recovery and a restart, the only voter elects itself without the metadata's majority."""
+    by_group: dict[int, SimpleNamespace] = {}
+    changes: list[Membership] = []
+    multi = SimpleNamespace(
+        is_leader=lambda group: group == 5,
+        status=lambda group: SimpleNamespace(membership=Membership((1,), ()), followers=[]),
+        change_membership=lambda group, target: changes.append(target),
+    )
+    memberships = assemble(
+        Memberships,
+        local=SimpleNamespace(me=SimpleNamespace(id=1), has_joined=False),
+        replication=SimpleNamespace(multi=multi),
+        metadata=SimpleNamespace(state=SimpleNamespace(by_group=by_group)),
+        queues=SimpleNamespace(
+            fences=Fences(1, lambda group, error: None), has_outdated_settings=lambda group: False
+        ),
+    )
+    memberships.schedule_check(5)
+    memberships.check()
+    by_group[5] = SimpleNamespace(replicas=(1, 2))
+    memberships.check()
+    assert changes == [Membership((1,), (2,))]
+
+
 def test_learner_that_has_never_responded_is_not_promoted() -> None:
     """It may have died after joining, and the only other voter would then never have a quorum."""
 

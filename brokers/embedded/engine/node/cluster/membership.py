@@ -145,12 +145,18 @@ class Memberships:
         multi = self._replication.multi
         for group in list(islice(self._pending_groups, CHECK_BATCH_SIZE)):
             del self._pending_groups[group]
+            if not multi.is_leader(group):
+                continue
+            # After a restart, a queue can elect its leader before this node has applied its declaration.
             desired = self._desired_members(group)
-            if desired is not None and multi.is_leader(group):
-                with self._queues.fences.guard(group):
-                    # An outdated replica set would undo a move, and discard the newer replica.
-                    if self._queues.has_outdated_settings(group) or not self._step(group, desired):
-                        self._pending_groups[group] = None
+            with self._queues.fences.guard(group):
+                # An outdated replica set would undo a move, and discard the newer replica.
+                if (
+                    desired is None
+                    or self._queues.has_outdated_settings(group)
+                    or not self._step(group, desired)
+                ):
+                    self._pending_groups[group] = None
         # The lease depends on the voters, so the metadata leader relies on its own log instead.
         is_current_leader = (
             multi.is_leader(METADATA_GROUP)
