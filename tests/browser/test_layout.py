@@ -37,6 +37,9 @@ def test_live_updates_cause_no_layout_shift(console: Console, page: Page) -> Non
         for path in ("queues/~2F/layout/", "queues/", "lag/", ""):
             page.goto(f"{console.url}/clusters/local/{path}")
             expect(page.locator("html")).to_have_attribute("data-socket", re.compile("open"))
+            if path.endswith("/layout/"):
+                # The first statistics with a backlog add this card, once.
+                expect(page.locator("#diagnosis")).to_have_attribute("data-cause", "no_consumers")
             shifts = page.evaluate(OBSERVE_SHIFTS_SCRIPT, UPDATE_COUNT)
             assert sum(value for value, _ in shifts) < MAX_LAYOUT_SHIFT, (path, shifts)
 
