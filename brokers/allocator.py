@@ -16,18 +16,29 @@ _M_ARENA_MAX: Final = -8
 _libc: Final = ctypes.CDLL(None)
 
 
+def use_one_arena() -> None:
+    """Make all threads allocate from the main heap. Call this before threads start.
+
+    By default, glibc creates up to eight arenas per core. Each retains its own peak, which ``trim_heap`` does not
+    fully release. Threads that take turns with the GIL gain nothing from separate arenas. See mallopt(3).
+    """
+    _set_option(_M_ARENA_MAX, 1)
+
+
 def limit_retained_memory() -> None:
     """Use one arena, and fix the size from which a freed buffer is unmapped. Call this before threads start.
 
-    By default, glibc raises that size to the largest buffer freed so far. Each of its arenas, up to eight per core,
-    then retains its own peak, such as the 16 MiB of a password check. Threads that take turns with the GIL gain
-    nothing from separate arenas. See mallopt(3).
+    By default, glibc raises that size to the largest buffer freed so far, such as the 16 MiB of a password check.
+    The fixed size makes copies of several MiB five times slower, so a node calls only ``use_one_arena``.
     """
-    mallopt = getattr(_libc, "mallopt", None)
-    if mallopt is not None:  # musl has no arenas and no such function.
-        mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio of glibc's own adjustment.
+    use_one_arena()
+    _set_option(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+    _set_option(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio of glibc's own adjustment.
+
+
+def _set_option(option: int, value: int) -> None:
+    if hasattr(_libc, "mallopt"):  # musl has no arenas and no such function.
+        _libc.mallopt(option, value)
 
 
 def trim_heap() -> None:

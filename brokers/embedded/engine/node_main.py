@@ -17,6 +17,7 @@ from typing import Any
 
 import uvloop
 
+from brokers.allocator import use_one_arena
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.files import raise_open_file_limit
@@ -36,6 +37,7 @@ def main() -> int:
     parser.add_argument("--name", required=True, help="the name of this node in cluster.json")
     options = parser.parse_args()
     os.umask(0o077)
+    use_one_arena()
     configuration = rabbitmq_conf.apply(options.home)
     handler = logging.StreamHandler(sys.stderr)
     logging.basicConfig(handlers=[handler])
