@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -107,6 +108,10 @@ class Soak:
         self.standby.wait_for_quorum()
         self._sites = {"": (stack.cluster, stack.run), "standby ": (self.standby, standby)}
         for cluster, _ in self._sites.values():
+            # The homes are deleted at the end, but only their logs can explain a series that grows.
+            logs = cluster.config.home / "logs"
+            kept_logs = directory / f"{cluster.config.home.name}-logs"
+            cleanup.callback(shutil.copytree, logs, kept_logs, dirs_exist_ok=True)
             for name in cluster.names:
                 builds.verify(cluster.control, name, COMPILED)
         control = stack.cluster.control
