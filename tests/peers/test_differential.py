@@ -24,10 +24,11 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
-REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780)
+REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780, 132079073)
 """Every seed that has failed. Never remove one."""
 OPEN_SEEDS = {
     124280769: "An auto-delete queue dead-letters its overflow when its last consumer's channel closes.",
+    132079073: "The same happens when the broker closes the channel because of an error.",
 }
 """The regression seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
 
