@@ -26,11 +26,6 @@ SEEDS = [
 ]
 REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780, 132079073)
 """Every seed that has failed. Never remove one."""
-OPEN_SEEDS = {
-    124280769: "An auto-delete queue dead-letters its overflow when its last consumer's channel closes.",
-    132079073: "The same happens when the broker closes the channel because of an error.",
-}
-"""The regression seeds whose difference is neither fixed nor listed in ``DIFFERENCES``."""
 
 
 @pytest.fixture(scope="module")
@@ -54,16 +49,7 @@ def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     assert mismatch is None, f"the shrunk program is:\n{mismatch}"
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *(seed for seed in REGRESSION_SEEDS if seed not in OPEN_SEEDS),
-        *(
-            pytest.param(seed, marks=(pytest.mark.extended, pytest.mark.xfail(strict=True, reason=reason)))
-            for seed, reason in OPEN_SEEDS.items()
-        ),
-    ],
-)
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(runner: Runner, seed: int) -> None:
     test_both_brokers_agree(runner, seed)
 

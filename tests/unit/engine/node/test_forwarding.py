@@ -18,6 +18,7 @@ from brokers.embedded.engine.core.queue import entries, forwarding
 from brokers.embedded.engine.core.queue.forwarding import BlockedTarget
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
+from brokers.embedded.engine.core.queue_protocol import leader as leader_module
 from brokers.embedded.engine.core.raft.records import KIND_DATA, Entry
 from brokers.embedded.engine.core.routing import router
 from brokers.embedded.engine.core.standby.replication import can_replicate
@@ -358,3 +359,55 @@ def test_a_blocked_target_gets_one_message_after_each_growing_delay() -> None:
 @pytest.mark.parametrize("payload", [entries.encode_copies(7, [(0, 1)]), entries.encode_expire_keys(1, 1)])
 def test_a_standby_follows_the_log_past_the_entry(payload: bytes) -> None:
     assert can_replicate(Entry(1, 1, 1, KIND_DATA, payload))
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_an_auto_delete_queue_waits_for_its_dead_letters_for_a_limited_time(
+    run: Run, has_room: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_module, "CLOSE_GRACE_MS", 3_600_000 if has_room else 20)
+    count = 3000
+
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        arguments: dict[str, object] = {
+            "x-dead-letter-exchange": "",
+            "x-dead-letter-routing-key": "full",
+            "x-dead-letter-strategy": "at-least-once",
+        }
+        await client.call(
+            m.QueueDeclare("full", durable=True),
+            m.QueueDeclare("source", auto_delete=True, arguments=arguments),
+            m.BasicQos(prefetch_count=count),
+            m.BasicConsume("source", "consumer"),
+        )
+        await limit(broker, max_length=count if has_room else 0)
+        client.send(*(publish(1, b"body", routing_key="source") for _ in range(count)))
+        await until(lambda: sum(isinstance(method, m.BasicDeliver) for method in client.received) == count)
+        client.send(m.BasicNack(count, multiple=True, requeue=False), m.ChannelClose(200, "", 0, 0))
+        await client.expect(m.ChannelCloseOk)
+        await until(lambda: "source" not in broker.node.metadata.state.vhosts["/"].queues)
+        assert broker.messages("full") == (count if has_room else 0)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("argument", ["x-max-length", "x-message-ttl", "x-delivery-limit"])
+def test_an_auto_delete_queue_does_not_requeue_the_messages_of_its_last_consumer(
+    run: Run, argument: str
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead", argument: 0}
+        await client.call(
+            m.QueueDeclare("dead"),
+            m.QueueDeclare("source", auto_delete=True, arguments=arguments),
+            m.BasicConsume("source", "consumer"),
+        )
+        client.send(publish(1, b"unacked", routing_key="source"))
+        await client.expect(m.BasicDeliver)
+        await client.call(m.ChannelClose(200, "", 0, 0))
+        await until(lambda: "source" not in broker.node.metadata.state.vhosts["/"].queues)
+        assert broker.messages("dead") == 0
+
+    run(scenario)

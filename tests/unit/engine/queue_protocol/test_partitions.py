@@ -196,6 +196,25 @@ def test_an_auto_delete_queue_waits_for_consumers_on_an_unreachable_node(is_lost
     assert queue.current.attachments.last_consumer_left is is_lost
 
 
+@pytest.mark.parametrize("outcome", ["stays", "cancels", "closes"])
+def test_an_auto_delete_queue_waits_for_a_consumer_whose_node_repeats_its_handshake(outcome: str) -> None:
+    queue = Queue()
+    remote = cast(Consumer, queue.consume(2))
+    queue.publish()
+    local = cast(Consumer, queue.consume(1))
+    queue.current.start_handshake(2)
+    queue.proxies[1].consumers.release(local)
+    queue.current.receive(1, queue.intercept(m.Detach))
+    assert not queue.current.attachments.last_consumer_left
+    if outcome == "cancels":
+        queue.proxies[2].consumers.cancel(remote)
+    elif outcome == "closes":
+        queue.proxies[2].consumers.release(remote)
+    queue.run_leader()
+    queue.settle()
+    assert queue.current.attachments.last_consumer_left is (outcome != "stays")
+
+
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_queue_does_not_expire_while_its_consumers_node_may_return(has_new_leader: bool) -> None:
     queue = Queue()

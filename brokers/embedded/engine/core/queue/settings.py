@@ -110,6 +110,7 @@ class QueueSettings:
     In a stream, retention applies to all messages.
     """
     stream: bool = False
+    is_auto_delete: bool = False
     consumer_timeout: int | None = None
     """The time that a consumer may leave a message unacked. None uses the node's setting."""
     deduplication: DeduplicationRule | None = None

@@ -66,7 +66,8 @@ class Attachments:
 
     def on_attach(self, node: int, message: m.Attach) -> None:
         key = (node, message.consumer)
-        was_attached = self._suspended.get(node, {}).pop(key, None) is not None
+        was_active = self._suspended.get(node, {}).pop(key, None)
+        was_attached = was_active is not None
         order = message.order
         is_resuming = message.resumed and not message.holder
         # A consumer that was away while others were served goes to the end of the line, so that it does not
@@ -93,7 +94,10 @@ class Attachments:
             self._recorder.record(
                 MessageEvent.HELD, consumer.receiver, self._dispatcher.attach(consumer, message.outstanding)
             )
-            self.last_consumer_left = False
+            if not consumer.is_stopped:
+                self.last_consumer_left = False
+            elif was_active:  # It was canceled during the handshake, which discarded its ``Detach``.
+                self._check_last_consumer()
         if not message.resumed:
             self.attach_replies.append((node, m.Attached(self._group, message.consumer, in_use, order)))
         elif is_revoked or is_returning:
@@ -206,7 +210,10 @@ class Attachments:
             self._check_last_consumer()
 
     def _check_last_consumer(self) -> None:
-        if not self.consumer_count and not self.absent_nodes:
+        if self.consumer_count or self.absent_nodes:
+            return
+        # A suspended consumer may attach again. This check is repeated if it does not.
+        if not any(any(consumers.values()) for consumers in self._suspended.values()):
             self.last_consumer_left = True
 
     def send_attach_replies(self) -> None:

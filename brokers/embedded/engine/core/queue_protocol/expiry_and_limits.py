@@ -506,11 +506,11 @@ class ExpiryAndLimits:
         end = self._used_at + expires
         if self._now < end:
             self.due = min(self.due, end)
-        elif not self._is_forwarding:  # Otherwise, the next commit or retry runs this check again.
+        elif not self.is_forwarding:  # Otherwise, the next commit or retry runs this check again.
             self.is_queue_expired = True
 
     @property
-    def _is_forwarding(self) -> bool:
+    def is_forwarding(self) -> bool:
         """True if deleting the queue could lose dead letters that have a target."""
         return self.settings.dead_letter_exchange is not None and (
             bool(self._dispatcher.settling) or len(self._state.dying) > len(self._deferred_dead_letters)

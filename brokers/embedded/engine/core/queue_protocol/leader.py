@@ -37,7 +37,7 @@ from brokers.embedded.engine.core.queue_protocol.deliveries import Deliveries
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
-from brokers.embedded.engine.core.queue_protocol.queue_commands import QueueCommands
+from brokers.embedded.engine.core.queue_protocol.queue_commands import CLOSE_GRACE_MS, QueueCommands
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, UnjournaledEvents
 from brokers.embedded.engine.core.queue_protocol.settlements import ACK, Settlements
 from brokers.embedded.engine.core.queue_protocol.stream import StreamReaders
@@ -199,7 +199,8 @@ class QueueLeader:
         self.compactor = LogCompactor(state, read, settings.recipient_index is not None, settings.stream)
         self.leadership = LeadershipCheck()
         self.delete_reason = state.closed
-        """Set when the close entry is applied. The node deletes the queue and clears this."""
+        """Set when the close entry is applied, until ``take_delete_reason`` returns it."""
+        self._delete_deadline = NEVER
         self._backlog: deque[Callable[[], None]] = deque()
         """Proxy messages and node events that wait, in order, behind a deferred message (see ``defer``)."""
         self._entries_before_publishes = 0
@@ -445,6 +446,7 @@ class QueueLeader:
             self.limits.due,
             self.gate.due,
             self.commands.close_deadline,
+            self._delete_deadline,
             acks,
             NEVER if journal is None else journal,
         )
@@ -461,6 +463,20 @@ class QueueLeader:
         return not (
             dispatcher.ready or dispatcher.held or dispatcher.unavailable or self.publishes.uncommitted_count
         )
+
+    def take_delete_reason(self, now: int) -> Reason | None:
+        """Return ``delete_reason``, which must be set, and clear it if the node may delete the queue ``now`` (ms).
+
+        An auto-delete queue first forwards the messages that its last consumer has rejected. The wait is limited,
+        because that consumer's ``cancel-ok`` or ``close-ok`` waits for the deletion.
+        """
+        reason = Reason(self.delete_reason)
+        if reason is Reason.UNUSED and self.limits.is_forwarding:
+            self._delete_deadline = min(self._delete_deadline, now + CLOSE_GRACE_MS)
+            if now < self._delete_deadline:
+                return None
+        self.delete_reason, self._delete_deadline = "", NEVER
+        return reason
 
     def is_in_use(self) -> bool:
         """Return whether this call or an earlier one has found a client that publishes or consumes."""
@@ -481,6 +497,12 @@ class QueueLeader:
             self._requests.gets or self._requests.commands or self.readers or self.limits.has_dead_letters
         )
         return bool(waiting) or (dispatcher.ready > 0 and dispatcher.has_demand())
+
+    @property
+    def _is_auto_deleting(self) -> bool:
+        """True if the queue is an auto-delete queue that the node has closed, or closes after this ``pump``."""
+        is_ending = self.attachments.last_consumer_left or self.commands.closed
+        return is_ending and self.limits.settings.is_auto_delete
 
     def _count_possible_consumers(self) -> int:
         """Count the consumers, and the unreachable nodes that may have some."""
@@ -513,7 +535,7 @@ class QueueLeader:
         if self.attachments.awaited_nodes:
             return False
         # Requeued messages go before newer ones, and purged messages must not be delivered.
-        if self.settlements.pending_returns and self.settlements.process_returns():
+        if self.settlements.pending_returns and self.settlements.process_returns(self._is_auto_deleting):
             return True
         if self.commands.purges and self.commands.process_purges():
             return True

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 from brokers.embedded.engine.core.queue_protocol.settlements import MAX_RUNS_PER_ENTRY, Settlements
 
 CLOSE_GRACE_MS: Final = 3000
-"""The time that an ``if-empty`` delete waits for outgoing messages to leave the queue before it is refused."""
+"""The max time that an ``if-empty`` delete or an auto-deletion waits for outgoing messages to leave the queue."""
 PREPARE_TTL_MS: Final = 5000
 """The time that a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
 NO_NODE: Final = 0

@@ -184,13 +184,17 @@ class Settlements:
         runs = chain.from_iterable(map(IntervalSet.runs, held))
         self.pending_returns.append((MessageEvent.ABANDONED, consumer.receiver, reason, _split_runs(runs)))
 
-    def process_returns(self) -> bool:
-        """Make returned messages ready again. Return whether work remains for another event loop iteration."""
+    def process_returns(self, is_auto_deleting: bool) -> bool:
+        """Make returned messages ready again. Return whether work remains for another event loop iteration.
+
+        With ``is_auto_deleting``, the messages of departed consumers are deleted with the queue, as in RabbitMQ.
+        Requeuing them could dead-letter messages through the max length, the TTL or the delivery limit.
+        """
         budget, run_count = MAX_RETURNS_PER_ITERATION, 0
         while self.pending_returns and budget > 0:
             event, receiver, reason, runs = self.pending_returns[0]
             run = next(runs, None)
-            if run is None:
+            if run is None or (is_auto_deleting and event is MessageEvent.ABANDONED):
                 self.pending_returns.popleft()
                 continue
             first, end = run

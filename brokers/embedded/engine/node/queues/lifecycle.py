@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 
 from brokers.embedded.engine.core.metadata import events
@@ -158,6 +159,8 @@ class QueueLifecycle:
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
         for extension in self._queues.extensions:
             settings = extension.adapt_settings(info, settings)
+        if info.auto_delete:
+            settings = replace(settings, is_auto_delete=True)
         self._queues.configure(info.group, settings, (names[0], names[1]))
 
     def close_crashed(self) -> None:

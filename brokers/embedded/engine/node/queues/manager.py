@@ -941,9 +941,8 @@ class Queues:
         if leader.attachments.last_consumer_left:
             leader.attachments.last_consumer_left = False
             self.observer.on_last_consumer_gone(replica.group)
-        if leader.delete_reason:
-            reason, leader.delete_reason = leader.delete_reason, ""
-            self.observer.on_closed(replica.group, Reason(reason))
+        if leader.delete_reason and (reason := leader.take_delete_reason(now)) is not None:
+            self.observer.on_closed(replica.group, reason)
         if (due := leader.due) < NEVER and due < self._records[replica.group].next_due:
             self._records[replica.group].next_due = due
             heappush(self._timers, (due, replica.group))
