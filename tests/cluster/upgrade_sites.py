@@ -47,7 +47,8 @@ T = TypeVar("T")
 MQTT_PORT: Final = 1883
 HTTP_PORT: Final = 8000
 _PROMPT: Final = "stop mqconsole"
-LOGGED_FAULT: Final = re.compile(r"^.*(?:\bERROR\b|\bCRITICAL\b|Traceback).*$", re.MULTILINE)
+LOGGED_FAULT: Final = re.compile(r"^.*(?:\bERROR\b|\bCRITICAL\b|Traceback).*(?:\n.* \|   .*)*", re.MULTILINE)
+"""An error or the start of a traceback, with the indented lines that follow it."""
 
 
 class Host(Protocol):
@@ -226,10 +227,10 @@ class Sites(PairedSites[Machine]):
     def list_logged_faults(self) -> list[str]:
         """Return the errors and tracebacks in the logs of all processes."""
         return [
-            f"{machine.address} {path.name}: {line}"
+            f"{machine.address} {path.name}: {fault}"
             for machine in self.machines
             for path in sorted(machine.home.glob("logs/*.log"))
-            for line in LOGGED_FAULT.findall(path.read_text(errors="replace"))
+            for fault in LOGGED_FAULT.findall(path.read_text(errors="replace"))
         ]
 
     # The upgrade operation

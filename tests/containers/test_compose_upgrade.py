@@ -30,8 +30,8 @@ pytestmark = pytest.mark.extended
 
 RELEASE_FORMAT: Final = NEWEST_FORMAT - 1
 OVERRIDES: Final = ("compose.protocols.yaml", "compose.standby.yaml")
-WORKER_RECONNECT: Final = re.compile(r" worker \| (Traceback|.* Couldn't ack \d+, reason:\w*Connection)")
-"""Celery logs these lines when its node stops. Any other failure of the worker also has a line with ERROR."""
+ACK_AFTER_DISCONNECT: Final = re.compile(r".* worker \| .* Couldn't ack \d+, reason:\w*Connection")
+"""Celery logs this, with a traceback, if its node stops while a task runs. The task is then redelivered."""
 
 
 class Version(NamedTuple):
@@ -79,8 +79,8 @@ class ComposeSites(PairedSites[Node]):
 
     def list_logged_faults(self) -> list[str]:
         logs = [*self._removed_logs, *(site.run("logs").stdout for site in (self.east, self.west))]
-        faults = (line for log in logs for line in LOGGED_FAULT.findall(log))
-        return [line for line in faults if not WORKER_RECONNECT.search(line)]
+        faults = (fault for log in logs for fault in LOGGED_FAULT.findall(log))
+        return [fault for fault in faults if not ACK_AFTER_DISCONNECT.match(fault)]
 
     def check_console(self) -> None:
         """Check that the console shows the nodes and the queues, and creates a backup."""

@@ -77,14 +77,14 @@ FOLDERS: Final = (
     Folder("packaging", ("packaging/*",), (*DEPLOYMENT, *DOCUMENTATION, ".github/*")),
     Folder("rabbitmq-operations", ("peers/test_operations.py",), PRODUCT),
     Folder("rabbitmq-faults", ("peers/chaos.py",), PRODUCT),
-    Folder("rabbitmq", ("peers/*",), (*PRODUCT, *DOCUMENTATION), shards=8),
+    Folder("rabbitmq", ("peers/*",), (*PRODUCT, *DOCUMENTATION), shards=9),
     Folder("conformance", ("cluster/conformance/*",), PRODUCT),
     # Six nodes with 2,000 queues miss their heartbeats if they get only a third of two cores.
     Folder("standby", ("cluster/standby/test_deployed.py",), PRODUCT, runs_alone=True),
     Folder("cluster", ("cluster/*",), (*PRODUCT, *DOCUMENTATION, "deploy/*"), shards=10),
     # An attack sends less beside other parts, which hid two faults.
     Folder("isolation", ("isolation/*",), (*BROKER, "tests/isolation/*"), runs_alone=True),
-    Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=4),
+    Folder("browser", ("browser/*",), (*PAGES, *DOCUMENTATION, "deploy/*"), shards=6),
     # Five brokers and a control plane miss their liveness probes if they share two cores with other parts.
     Folder(
         "kubernetes",
