@@ -31,6 +31,11 @@ class ReadOnlyAdmin(ReadOnly, admin.ModelAdmin):
     list_per_page = 50
     show_full_result_count = False
 
+    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
+        """Allow only the list's own filters. Django would accept any field, such as ``result__icontains``."""
+        is_offered = lookup.partition("__")[0] in (*self.list_filter, self.date_hierarchy)
+        return is_offered and super().lookup_allowed(lookup, value, request)
+
 
 @admin.register(Cluster)
 class ClusterAdmin(admin.ModelAdmin):
@@ -55,12 +60,6 @@ class OperationAdmin(ReadOnlyAdmin):
     date_hierarchy = "created"
     list_select_related = ("cluster", "created_by")
     fields = (*list_display, "step", "error", "started", "finished")
-
-    def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """Allow only the list's own filters. Django would accept any field, such as ``result__icontains``."""
-        return lookup.partition("__")[0] in self.list_filter and super().lookup_allowed(
-            lookup, value, request
-        )
 
 
 @admin.register(Event)

@@ -7,6 +7,13 @@
 
   htmx.config.wsReconnectDelay = (attempts) => Math.min(5000, 250 * 2 ** attempts) * (0.5 + Math.random() / 2);
 
+  // htmx inserts any response as HTML, whatever its type. Only the HTML responses are escaped: in a message body, a CSV
+  // file or JSON, a broker client's hx-post attribute would send requests as the user, which the CSP does not prevent.
+  document.addEventListener("htmx:beforeSwap", (event) => {
+    const { shouldSwap, xhr } = event.detail;
+    if (shouldSwap && !xhr.getResponseHeader("Content-Type")?.startsWith("text/html")) event.preventDefault();
+  });
+
   // --- WebSocket connection
   const banner = document.getElementById("socket");
   let bannerTimer = 0;
@@ -238,7 +245,11 @@
     if (location.hash.startsWith(DIALOG_FRAGMENT)) history.replaceState(history.state, "", location.pathname + location.search);
   });
   const dialogPath = location.hash.startsWith(DIALOG_FRAGMENT) ? decodeURIComponent(location.hash.slice(DIALOG_FRAGMENT.length)) : "";
-  if (dialogPath.startsWith(`${document.documentElement.dataset.home}clusters/`)) htmx.ajax("GET", dialogPath, { target: dialog, swap: "innerHTML" });
+  // Anyone can write such a link. With "..", it could reach the management API or another application on this host.
+  const clustersPath = `${root.dataset.home}clusters/`;
+  if (dialogPath.startsWith(clustersPath) && new URL(dialogPath, location).pathname.startsWith(clustersPath)) {
+    htmx.ajax("GET", dialogPath, { target: dialog, swap: "innerHTML" });
+  }
 
   // Keep the confirm button disabled until the user has typed the expected name in the same form. Whitespace is
   // compared as the browser displays it: collapsed and trimmed.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import pika
 import pytest
@@ -103,6 +103,49 @@ def test_names_are_never_executed(console: Console, chromium: Browser) -> None:
             _visit_all_pages(console, context, executed)
     finally:
         context.close()
+
+
+def test_a_link_to_a_dialog_inserts_only_the_html_of_a_cluster_page(console: Console, page: Page) -> None:
+    queue = f"<b id={MARKER} hx-get=/{MARKER} hx-trigger=load>"
+    queue_path = reverse("queue", args=("local", "/", queue))
+
+    def follow_link(path: str) -> None:
+        page.goto("about:blank")
+        page.goto(f"{console.url}/clusters/local/#open={quote(path, safe='')}")
+
+    # The page's own script sends its request before the load event, so a request is then either recorded or not sent.
+    page.add_init_script(
+        "window.requests = []; window.responses = [];"
+        "document.addEventListener('htmx:beforeSend', ({ detail }) => requests.push(detail.pathInfo.requestPath));"
+        "document.addEventListener('htmx:afterRequest',"
+        "  ({ detail }) => responses.push([detail.pathInfo.requestPath, detail.xhr.responseText]));"
+    )
+    sign_in(page, console, "admin")
+    with pika.BlockingConnection(
+        pika.ConnectionParameters("127.0.0.1", console.cluster.node("node1").amqp, heartbeat=0)
+    ) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare(queue, durable=True)
+        try:
+            channel.basic_publish("", queue, queue.encode())
+            for path in (f"{queue_path}messages/0/?download", "/clusters/local/queues/?format=csv"):
+                console.cluster.wait_until_ready(
+                    lambda path=path: queue in page.request.get(f"{console.url}{path}").text(),  # type: ignore[misc]
+                    "the download contains the markup",
+                )
+                follow_link(path)
+                page.wait_for_function("path => responses.some(([other]) => other === path)", arg=path)
+                assert queue in dict(page.evaluate("responses"))[path]
+                assert page.locator("#dialog").inner_html() == ""
+            for path in ("/clusters/../account/", "/clusters/%2e%2e/account/", "/clusters/..\\account/"):
+                follow_link(path)
+                assert path not in page.evaluate("requests")
+            follow_link(f"{queue_path}publish/")
+            assert f"{queue_path}publish/" in page.evaluate("requests")
+            expect(page.get_by_role("dialog")).to_be_visible()
+        finally:
+            channel.queue_delete(queue)
 
 
 def _visit_all_pages(console: Console, context: BrowserContext, executed: list[str]) -> None:

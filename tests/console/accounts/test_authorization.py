@@ -410,6 +410,20 @@ def test_the_django_admin_neither_shows_nor_searches_message_contents(
         assert admin.get(url, {f"{field}__icontains": SECRET}).status_code == 400
 
 
+@pytest.mark.parametrize(
+    ("query", "status"),
+    [
+        ("accounts/apitoken/?digest__startswith=a", 400),
+        ("monitoring/channel/?settings__icontains=a", 400),
+        ("monitoring/alert/?started__year=2026", 200),
+    ],
+)
+def test_the_django_admin_filters_only_by_the_offered_fields(
+    login_as: Callable[[str], Client], query: str, status: int
+) -> None:
+    assert login_as("admin").get(f"/admin/{query}").status_code == status
+
+
 def test_a_queue_page_lists_only_operations_within_the_users_scope(grant: Grant, row: Cluster) -> None:
     params = {"vhost": "/", "name": "hello", "to_queue": "payroll"}
     operation = Operation.objects.create(cluster=row, kind="replay", target="hello", params=params)

@@ -96,6 +96,11 @@ def test_preferences_have_no_open_redirect(viewer: Client, next_url: str) -> Non
     assert "theme" not in response.cookies
 
 
+def test_preferences_do_not_take_a_path_for_a_host(viewer: Client) -> None:
+    next_url = "http://testserver//evil.example/"
+    assert viewer.post(reverse("preferences"), {"next": next_url})["Location"] == next_url
+
+
 def test_invalid_cookie_falls_back_to_the_default(viewer: Client) -> None:
     viewer.cookies["theme"] = '"><script>'
     viewer.cookies["zone"] = "../../etc/passwd"
