@@ -398,14 +398,20 @@ def count_moved_messages(
 def describe_incomplete_copies(
     source: Cluster, queues: Iterable[Queue], target: Cluster, target_vhost: str = ""
 ) -> Iterator[str]:
-    """Yield a sentence for each stream in ``queues`` whose copy has fewer messages than the source.
+    """Yield a sentence for each stream in ``queues`` whose copy has, or may have, fewer messages than the source.
 
     By default, a copy is in the virtual host that has the same name as its source's.
     """
     for stream in source.recount_all([queue for queue in queues if queue.type == "stream"]):
+        # Without a leader, the count is outdated, and the shovel is idle as if it had copied everything.
+        if stream.leader is None or stream.messages is None:
+            yield _("The messages in the source queue %(queue)s could not be counted.") % {
+                "queue": queue_name(*stream.key)
+            }
+            continue
         copy = target.find_queue(target_vhost or stream.vhost, stream.name)
         copied = target.recount(copy).messages if copy else 0
-        if (missing := (stream.messages or 0) - (copied or 0)) > 0:
+        if (missing := stream.messages - (copied or 0)) > 0:
             yield _(
                 "The copy of the stream %(queue)s lacks up to %(messages)s. RabbitMQ also counts stored consumer "
                 "offsets, and does not deliver compressed batches over AMQP 0-9-1. Retention can differ too."
