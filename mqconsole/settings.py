@@ -106,6 +106,7 @@ MIDDLEWARE = [
     "django.middleware.locale.LocaleMiddleware",
     "mqconsole.ui.context.TimeZoneMiddleware",
     "mqconsole.proxied_requests.HostMiddleware",
+    "mqconsole.ui.request_targets.RequestTargetMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "mqconsole.accounts.throttle.DeviceCookieMiddleware",

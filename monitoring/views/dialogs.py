@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from django.http import HttpRequest, HttpResponse
+from django.utils.encoding import escape_uri_path
 from django.utils.translation import gettext as _
 
 from brokers.framework.ui.base import ClusterView
@@ -46,7 +47,9 @@ class DialogView(ClusterView):
             "error_message": error,
         }
         return self.dialog(
-            self.template, {**base_context, "action": self.request.path, **self.context()}, status
+            self.template,
+            {**base_context, "action": escape_uri_path(self.request.path), **self.context()},
+            status,
         )
 
 

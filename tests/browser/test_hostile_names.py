@@ -113,7 +113,7 @@ def test_a_link_to_a_dialog_inserts_only_the_html_of_a_cluster_page(console: Con
         page.goto("about:blank")
         page.goto(f"{console.url}/clusters/local/#open={quote(path, safe='')}")
 
-    # The page's own script sends its request before the load event, so a request is then either recorded or not sent.
+    # The page sends the dialog's request before its load event, so it has been recorded when `goto` returns.
     page.add_init_script(
         "window.requests = []; window.responses = [];"
         "document.addEventListener('htmx:beforeSend', ({ detail }) => requests.push(detail.pathInfo.requestPath));"

@@ -21,6 +21,7 @@ from django.http import QueryDict
 from django.template.loader import render_to_string
 from django.urls import reverse
 from django.utils import timezone
+from django.utils.encoding import escape_uri_path
 from django.utils.safestring import SafeString
 
 from brokers import models
@@ -107,9 +108,10 @@ class Page:
     def __init__(
         self, cluster: models.Cluster, path: str, names: Mapping[str, str], query: QueryDict
     ) -> None:
-        """``names`` are the URL's captured arguments. Raises ValueError if the query is invalid."""
+        """``path`` is decoded, and ``names`` are its captured arguments. Raises ValueError for an invalid query."""
         self.cluster = cluster
-        self.path = path
+        self.path = escape_uri_path(path)
+        """The percent-encoded path. A name in it can contain "?", "#" or a backslash."""
         self.names = names
         self.params: dict[str, str] = self.clean(query)
         self._memo: dict[object, Any] = {}

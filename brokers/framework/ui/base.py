@@ -317,7 +317,8 @@ def resolve_live_page(url: str, user: Any) -> Page:
 
     Raises ``PermissionDenied`` if the user may not see it, and ``Http404`` if there is no such page.
     """
-    path, _, query = url.partition("?")
+    encoded_path, _, query = url.partition("?")
+    path = unquote(encoded_path)
     try:
         match = resolve(without_prefix(path))
     except Resolver404:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, Final, final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
+from django.utils.encoding import escape_uri_path
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 
@@ -238,7 +239,7 @@ class OperationView(ClusterView):
         context: dict[str, Any] = {
             "names": self.names,
             "title": self.heading(form),
-            "action": request.path,
+            "action": escape_uri_path(request.path),
             "confirm": self.confirm_label or self.kind.title,
             "back": self.back_url(),
             "confirm_text": expected_text,

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
+from django.utils.encoding import escape_uri_path
 
 from brokers.features.nodes.views.nodes import NodePage
 from brokers.features.queues.views.pages import BaseQueuePage
@@ -89,7 +90,11 @@ class _ChartsView(PageView):
             query.setlist("metric", list(group))
             series_query = parse_series_query(query, kind=self.kind, names=[self.subject])
             charts += (replace(chart, id=f"chart-{number}") for chart in build_charts(self, series_query))
-        return {"charts": charts, **time_range_context(series_query), "path": self.request.path}
+        return {
+            "charts": charts,
+            **time_range_context(series_query),
+            "path": escape_uri_path(self.request.path),
+        }
 
     @property
     def subject(self) -> str:

@@ -11,6 +11,7 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import Exists, OuterRef, Q
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
+from django.utils.encoding import escape_uri_path
 from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
@@ -101,7 +102,7 @@ class UserFormView(FormView):
                 )
             case _other:
                 return super().post(request)
-        return redirect(request.path)
+        return redirect(escape_uri_path(request.path))
 
     def save(self, form: UserForm) -> HttpResponse:
         if form.instance == self.request.user and not form.cleaned_data["is_active"]:
