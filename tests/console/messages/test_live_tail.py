@@ -12,6 +12,7 @@ from django.test import Client
 
 from brokers.adapters.interfaces.tails import Tail, TailBatch
 from brokers.features.messages.tail_reader import MAX_LIVE_TAILS, MAX_LIVE_TAILS_PER_USER, TailSlots
+from brokers.features.messages.views.tail import TailPage
 from brokers.framework.live.page import Renderer
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster
@@ -53,12 +54,23 @@ def test_only_an_operator_starts_a_tail_that_binds_a_queue(
     row: Cluster, fake: FakeCluster, create_user: Callable[[str], User]
 ) -> None:
     fake.tail_binds_queue = True
-    viewer = create_user("viewer")
-    resolve_live_page(EXCHANGE_URL, viewer)
+    viewer, operator = create_user("viewer"), create_user("operator")
+
+    def start_url(user: User) -> str:
+        page = resolve_live_page(EXCHANGE_URL, user)
+        assert isinstance(page, TailPage)
+        return f"{EXCHANGE_URL}?start={page.start_token}"
+
     with pytest.raises(PermissionDenied):
-        resolve_live_page(f"{EXCHANGE_URL}?start=1", viewer)
+        resolve_live_page(start_url(viewer), viewer)
+    for forged_url in (
+        f"{EXCHANGE_URL}?start=1",
+        start_url(viewer),
+        start_url(operator).replace("shop", "other"),
+    ):
+        resolve_live_page(forged_url, operator)
     assert message_events() == []
-    resolve_live_page(f"{EXCHANGE_URL}?start=1", create_user("operator"))
+    resolve_live_page(start_url(operator), operator)
     assert len(message_events()) == 1
 
 

@@ -149,6 +149,12 @@ def test_policy_plan_reports_how_many_messages_are_dropped(operator: Client, sho
     assert "4,700 messages in 2 queues exceed the limit and will be dropped immediately" in preview
 
 
+def test_a_leading_space_names_another_policy(operator: Client, shop: FakeCluster) -> None:
+    fields = {"name": " short", "pattern": "^ orders$", "vhost": "/", "definition": "max-length: 5"}
+    assert _submit_dialog(operator, "policy-set", **fields) == 302
+    assert {policy.name for policy in shop.topology().all_policies} == {"short", " short"}
+
+
 def test_invalid_policy_is_rejected(operator: Client, shop: FakeCluster) -> None:
     bad = {"name": "a", "pattern": "(", "vhost": "/", "definition": "max-length: 5"}
     assert _submit_dialog(operator, "policy-set", **bad) == 409

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from django.http import QueryDict
+from django.utils.crypto import constant_time_compare, salted_hmac
 
 from brokers.adapters.interfaces.tails import TailKind, TailSource
 from brokers.features.messages.tail_reader import TailReader, TailStatus
@@ -38,10 +39,19 @@ class TailPage(Page):
         except ValueError as error:
             self.search_error = str(error)  # shown beside the field, which keeps the input
         self.binds_queue = self.cluster.adapter().tail_binds_queue
-        if self.binds_queue and query.get("start"):
+        if self.binds_queue and constant_time_compare(query.get("start", ""), self.start_token):
             self.cluster.authorize(Access(writes=(CLUSTER,)))
-            params["start"] = "1"
+            params["start"] = self.start_token
         return {name: value for name, value in params.items() if value}
+
+    @property
+    def start_token(self) -> str:
+        """The value of the Start button. A binding changes the routing, so a forged link must not create one."""
+        return salted_hmac("start-tail", f"{self._user_id} {self.path}", algorithm="sha256").hexdigest()[:32]
+
+    @property
+    def _user_id(self) -> int | None:
+        return self.cluster.principal.user.pk if self.cluster.principal else None
 
     @property
     def source(self) -> TailSource:
@@ -60,8 +70,7 @@ class TailPage(Page):
 
     def on_subscribed(self, refresh: Callable[[], None], locale: Locale) -> None:
         if self.is_started:
-            user_id = self.cluster.principal.user.pk if self.cluster.principal else None
-            self._reader = TailReader(self.cluster.adapter(), self.source, user_id, locale, refresh)
+            self._reader = TailReader(self.cluster.adapter(), self.source, self._user_id, locale, refresh)
             self._reader.start()
 
     def on_unsubscribed(self) -> None:

@@ -102,7 +102,7 @@ class BindView(FormOperationView, ExchangeOperationView):
     title = gettext_lazy("Bind to %s")
     fields_template = "topology/_binding_fields.html"
     inputs = ("destination", "routing_key")
-    verbatim_inputs = ("routing_key",)
+    verbatim_inputs = ("destination", "routing_key")
     submission_inputs = ("destination",)
     blank_errors: ClassVar = {"destination": gettext_lazy("Enter the destination queue or exchange.")}
     initial: ClassVar = {"destination_type": "queue", "routing_key": ""}
@@ -139,7 +139,7 @@ class BindQueueView(FormOperationView):
     parent = ("queue-setup", "vhost", "name")
     fields_template = "topology/_queue_binding_fields.html"
     inputs = ("routing_key",)
-    verbatim_inputs = ("routing_key",)
+    verbatim_inputs = ("source", "routing_key")
     submission_inputs = ("source",)
     blank_errors: ClassVar = {"source": gettext_lazy("Enter an exchange name.")}
     initial: ClassVar = {"routing_key": ""}
@@ -185,7 +185,7 @@ class SetPolicyView(FormOperationView):
     parent = ("policies",)
     fields_template = "topology/_policy_fields.html"
     inputs = ("vhost", "operator")
-    verbatim_inputs = ("vhost", "pattern")
+    verbatim_inputs = ("vhost", "name", "pattern")
     submission_inputs = ("pattern",)
     initial: ClassVar = {"vhost": "/", "priority": 0}
 
