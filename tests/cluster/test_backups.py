@@ -20,7 +20,9 @@ from django.core.management import call_command
 
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.scratch import scratch_cluster
+from brokers.adapters.errors import TemporarilyUnavailable
 from brokers.backup_storage import parts
+from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import method_frame
 from brokers.embedded.engine.core.amqp.methods import ConnectionStartOk
@@ -156,6 +158,25 @@ def test_backup_omits_the_messages_of_a_queue_that_is_deleted_during_it(
     monkeypatch.setattr(writer.BackupWriter, "_take_consistent_cut", take_cut_then_delete)
     backup = back_up(row)
     assert (backup.partial, backup.messages, backup.removed_messages) == (False, 3, 3)
+
+
+def test_backup_waits_for_a_majority_after_a_power_cut(cluster: Cluster, row: Row) -> None:
+    fill(cluster, "orders", range(3))
+    operation = schedule.start(row, dispatch=False)
+    for name in cluster.names:
+        cluster.kill(name)
+    cluster.start_node("node1")
+    # Without a majority, the node has not applied its log, and knows no queue.
+    cluster.wait_until_ready(lambda: not cluster.control.send(api.GetSnapshot())["queues"], "node1 answers")
+    for read in (row.adapter().current_snapshot, row.adapter().content().definitions):
+        with pytest.raises(TemporarilyUnavailable):
+            read()
+    assert worker.run_slice(operation.pk, 0.1), "the backup has ended"
+    for name in ("node2", "node3"):
+        cluster.start_node(name)
+    cluster.wait_until_complete()
+    backup = Backup.objects.get(operation=run_to_success(operation))
+    assert (backup.partial, backup.messages) == (False, 3)
 
 
 def test_deletions_at_each_stage_of_a_backup_fail_neither_it_nor_its_verification(

@@ -7,7 +7,7 @@ import random
 import socket
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -153,6 +153,24 @@ class EmbeddedCluster(Cluster):
 
     def snapshot(self) -> ClusterUpdate:
         return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)
+
+    def current_snapshot(self) -> ClusterUpdate:
+        first = self._call(api.GetSnapshot(queues=False))
+        errors: list[ClusterError] = []
+        # The node that answers first can be in a minority.
+        for node in dict.fromkeys([first["answered_by"], *(row["name"] for row in first["nodes"])]):
+            try:
+                # This call only serves to wait until a majority has confirmed the node's metadata.
+                with suppress(NotFound):
+                    self._call(api.CheckVhost(vhost="/"), node)
+                self._call(api.SyncQueues(), node)
+                return parse_change(self._call(api.GetSnapshot(), node), ClockSkews(), full=True)
+            except (TemporarilyUnavailable, ClusterUnavailable) as error:
+                errors.append(error)
+        if first["metadata"]["state"] == "no-quorum":
+            text = _("The cluster has no quorum: no messages are confirmed or delivered.")
+            raise TemporarilyUnavailable(text) from errors[0]
+        raise errors[0]
 
     def queue(self, vhost: str, name: str) -> Queue:
         return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name)))

@@ -82,6 +82,14 @@ class Cluster(ABC):
     def snapshot(self) -> ClusterUpdate:
         """Return the current state of all nodes and queues, as a ``ClusterUpdate`` with ``full`` set."""
 
+    def current_snapshot(self) -> ClusterUpdate:
+        """Return a snapshot that lists every existing queue, for callers that take a missing queue as deleted.
+
+        ``snapshot`` also answers during an outage, possibly with outdated definitions. This method then raises
+        ``TemporarilyUnavailable`` or ``ClusterUnavailable``.
+        """
+        return self.snapshot()
+
     def health(self) -> Health | None:
         """Run the health checks, or return None if this kind of cluster has none.
 

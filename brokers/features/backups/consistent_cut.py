@@ -96,11 +96,11 @@ def take_consistent_cut(
 ) -> ConsistentCut:
     """Decide which messages of the queues and delayed exchanges in ``scope`` belong to the backup.
 
-    ``queues`` is a recent snapshot, refreshed only for retries. Raises ClusterUnavailable if no node responds.
+    ``queues`` is a recent ``current_snapshot``, refreshed only for retries. Raises the errors of that method.
     """
 
     def refresh() -> dict[SourceKey, Source]:
-        return list_sources(cluster.snapshot().queues, content, scope)
+        return list_sources(cluster.current_snapshot().queues, content, scope)
 
     initial_sources = list_sources(queues, content, scope)
     attempts: Counter[tuple[SourceKey, str]] = Counter()

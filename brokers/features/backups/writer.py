@@ -170,7 +170,7 @@ class BackupWriter:
         backup = self._backup
         backup.queues.all().delete()
         scope = BackupScope(selection)
-        queues = self._cluster.snapshot().queues
+        queues = self._cluster.current_snapshot().queues
         backup.skipped_queues = [asdict(row) for row in list_skipped_queues(queues, self._content, scope)]
         result = take_consistent_cut(self._cluster, queues, self._content, scope)
         reason = _("The queue had no reachable leader.")

@@ -56,7 +56,7 @@ def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queu
     """Return the queues in ``names`` that exist."""
     if len(names) != 1:
         wanted = {(vhost, name) for name in names}
-        return [queue for queue in cluster.snapshot().queues if queue.key in wanted]
+        return [queue for queue in cluster.current_snapshot().queues if queue.key in wanted]
     return [queue] if (queue := cluster.find_queue(vhost, names[0])) else []
 
 

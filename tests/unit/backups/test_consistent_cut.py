@@ -31,7 +31,7 @@ class Broker:
         self.elections = 0
         self.exchanges: list[DelayedExchange] = []
 
-    def snapshot(self) -> ClusterUpdate:
+    def current_snapshot(self) -> ClusterUpdate:
         rows = [Queue("/", name, leader="n1", replicas=REPLICAS) for name in ("a", "b")]
         return ClusterUpdate(full=True, queues=[*rows, Queue("/", "other", leader="n1", replicas=REPLICAS)])
 
@@ -68,7 +68,9 @@ class Broker:
 
 def take_cut(broker: Broker) -> ConsistentCut:
     scope = BackupScope([["/", "a"], ["/", "b"], ["/", "later", DELAYED]])
-    return take_consistent_cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), scope)
+    return take_consistent_cut(
+        cast(Cluster, broker), broker.current_snapshot().queues, cast(Content, broker), scope
+    )
 
 
 def saved_positions(broker: Broker) -> dict[str, set[int]]:

@@ -591,7 +591,7 @@ def progress_table_rows(cursor: Mapping[str, Any]) -> list[tuple[str, int | None
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Return the queues of a virtual host, excluding the console's own."""
-    queues = cluster.snapshot().application_queues
+    queues = cluster.current_snapshot().application_queues
     return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 

@@ -164,7 +164,9 @@ def _replicated_definitions(cluster: Cluster) -> Definitions:
 
 def _list_unsettled(cluster: Cluster) -> Contents:
     """Return the positions of the unsettled messages in each queue and delayed exchange."""
-    cut = take_consistent_cut(cluster, cluster.snapshot().queues, cluster.content(), BackupScope(None))
+    cut = take_consistent_cut(
+        cluster, cluster.current_snapshot().queues, cluster.content(), BackupScope(None)
+    )
     if names := [queue_name(*source.key[:2]) for source in cut.unavailable]:
         raise RequestRejected(_("These queues have no leader: %s.") % format_names(names))
     return {queue.source.key: queue for queue in cut.queues if queue.source.key[0] not in LOCAL_VHOSTS}

@@ -42,7 +42,7 @@ class Export(TypedDict):
     definitions: dict[str, list[Row]]
 
 
-@declare("definitions", "read", timeout_s=_BULK_TIMEOUT_S)
+@declare("definitions", "read", timeout_s=_BULK_TIMEOUT_S, needs_current_metadata=True)
 class ExportDefinitions(Command[Export]):
     """Return the definitions that belong in a backup."""
 
@@ -79,7 +79,7 @@ class ImportDefinitions(Command[Imported]):
     overwrite: bool = False
 
 
-@declare("backup_delayed", "read")
+@declare("backup_delayed", "read", needs_current_metadata=True)
 class BackupDelayed(Command[list[DelayedExchange]]):
     """List the delayed exchanges with the leader and the live replicas of their internal queues."""
 
