@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Final
-from urllib.parse import quote, urldefrag
+from urllib.parse import quote
 
 from django.conf import settings
 from django.contrib import messages
@@ -39,7 +39,7 @@ def preferences(request: HttpRequest) -> HttpResponse:
     next_url = request.POST.get("next", "")
     if not url_has_allowed_host_and_scheme(next_url, {request.get_host()}, require_https=request.is_secure()):
         next_url = reverse("home")
-    response = HttpResponseRedirect(urldefrag(next_url).url)
+    response = HttpResponseRedirect(next_url.partition("#")[0])
     for name, values in CHOICES.items():
         value = request.POST.get(name)
         if value in values:

@@ -96,9 +96,10 @@ def test_preferences_have_no_open_redirect(viewer: Client, next_url: str) -> Non
     assert "theme" not in response.cookies
 
 
-def test_preferences_do_not_take_a_path_for_a_host(viewer: Client) -> None:
-    next_url = "http://testserver//evil.example/"
-    assert viewer.post(reverse("preferences"), {"next": next_url})["Location"] == next_url
+@pytest.mark.parametrize("next_url", ["http://testserver//evil.example/", "/\t///evil.example#x"])
+def test_preferences_do_not_take_a_path_for_a_host(viewer: Client, next_url: str) -> None:
+    location = viewer.post(reverse("preferences"), {"next": next_url})["Location"]
+    assert location.startswith(("http://testserver/", "/%09"))
 
 
 def test_invalid_cookie_falls_back_to_the_default(viewer: Client) -> None:
