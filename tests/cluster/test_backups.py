@@ -160,7 +160,9 @@ def test_backup_omits_the_messages_of_a_queue_that_is_deleted_during_it(
     assert (backup.partial, backup.messages, backup.removed_messages) == (False, 3, 3)
 
 
-def test_backup_waits_for_a_majority_after_a_power_cut(cluster: Cluster, row: Row) -> None:
+def test_backup_waits_for_a_majority_after_a_power_cut(
+    cluster: Cluster, row: Row, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fill(cluster, "orders", range(3))
     operation = schedule.start(row, dispatch=False)
     for name in cluster.names:
@@ -168,13 +170,22 @@ def test_backup_waits_for_a_majority_after_a_power_cut(cluster: Cluster, row: Ro
     cluster.start_node("node1")
     # Without a majority, the node has not applied its log, and knows no queue.
     cluster.wait_until_ready(lambda: not cluster.control.send(api.GetSnapshot())["queues"], "node1 answers")
-    for read in (row.adapter().current_snapshot, row.adapter().content().definitions):
-        with pytest.raises(TemporarilyUnavailable):
-            read()
-    assert worker.run_slice(operation.pk, 0.1), "the backup has ended"
-    for name in ("node2", "node3"):
-        cluster.start_node(name)
-    cluster.wait_until_complete()
+    with pytest.raises(TemporarilyUnavailable):
+        row.adapter().content().definitions()
+    with pytest.raises(TemporarilyUnavailable):
+        row.adapter().find_queue("/", "orders")
+    take_cut = writer.BackupWriter._take_consistent_cut
+
+    def take_cut_or_start_nodes(*arguments: Any) -> None:
+        try:
+            take_cut(*arguments)
+        except TemporarilyUnavailable:
+            for name in {*cluster.names} - {*cluster.running()}:
+                cluster.start_node(name)
+            cluster.wait_until_complete()
+            raise
+
+    monkeypatch.setattr(writer.BackupWriter, "_take_consistent_cut", take_cut_or_start_nodes)
     backup = Backup.objects.get(operation=run_to_success(operation))
     assert (backup.partial, backup.messages) == (False, 3)
 

@@ -155,6 +155,10 @@ class EmbeddedCluster(Cluster):
         return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)
 
     def current_snapshot(self) -> ClusterUpdate:
+        return parse_change(self._call_current_node(api.GetSnapshot()), ClockSkews(), full=True)
+
+    def _call_current_node(self, command: api.Command[api.Result]) -> api.Result:
+        """Run a read on a node with current metadata. One that restarted without a majority may know no queue."""
         first = self._call(api.GetSnapshot(queues=False))
         errors: list[ClusterError] = []
         # The node that answers first can be in a minority.
@@ -164,16 +168,20 @@ class EmbeddedCluster(Cluster):
                 with suppress(NotFound):
                     self._call(api.CheckVhost(vhost="/"), node)
                 self._call(api.SyncQueues(), node)
-                return parse_change(self._call(api.GetSnapshot(), node), ClockSkews(), full=True)
+                return self._call(command, node)
             except (TemporarilyUnavailable, ClusterUnavailable) as error:
                 errors.append(error)
-        if first["metadata"]["state"] == "no-quorum":
+        if first["metadata"].get("state") == "no-quorum":
             text = _("The cluster has no quorum: no messages are confirmed or delivered.")
             raise TemporarilyUnavailable(text) from errors[0]
         raise errors[0]
 
     def queue(self, vhost: str, name: str) -> Queue:
-        return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name)))
+        command = api.GetQueue(vhost=vhost, name=name)
+        # Callers take a missing queue as deleted, so a miss is confirmed. An outage does not hide a known queue.
+        with suppress(NotFound):
+            return Queue.from_row(self._call(command))
+        return Queue.from_row(self._call_current_node(command))
 
     def recount(self, queue: Queue) -> Queue:
         current = super().recount(queue)

@@ -138,7 +138,7 @@ class VHostBridge:
         for link in self.links.values():
             link.close()
         for cluster in self.clusters.values():
-            for queue in cluster.snapshot().queues:
+            for queue in cluster.current_snapshot().queues:
                 if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
                     delete_stand_in(cluster, queue, if_empty=True)
 

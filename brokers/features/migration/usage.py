@@ -70,7 +70,7 @@ def is_drained_by_migration(queue: Queue) -> bool:
 
 def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
     """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
-    queues = filter(is_drained_by_migration, cluster.snapshot().queues)
+    queues = filter(is_drained_by_migration, cluster.current_snapshot().queues)
     return cluster.recount_all([queue for queue in queues if queue.vhost in vhosts])
 
 

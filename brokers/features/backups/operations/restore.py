@@ -162,7 +162,7 @@ class Restore(MessageTransfer[RestoreParameters]):
         uid, present = definitions.cluster
         refusals = _naming_refusals(queues, renaming, scope.saved, present, params.definitions)
         refuse_if(next(chain(_selection_refusals(queues, cluster, params), refusals), ""))
-        existing = {queue.key: queue for queue in cluster.snapshot().queues}
+        existing = {queue.key: queue for queue in cluster.current_snapshot().queues}
         warnings = [*partial_warnings(manifest.read_failures), *scope.postponed(cluster).values()]
         warnings += target_warnings(queues, renaming, {} if scope.is_repeatable else existing)
         if manifest.cluster_name != row.name or manifest.cluster_id != uid:

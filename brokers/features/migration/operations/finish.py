@@ -44,7 +44,7 @@ class Comparison:
 
     def lines(self) -> Iterator[str]:
         """Yield the counts of each virtual host."""
-        targets = self._embedded.snapshot().application_queues
+        targets = self._embedded.current_snapshot().application_queues
         for vhost in self.vhosts:
             old, new = ([queue for queue in side if queue.vhost == vhost] for side in (self._queues, targets))
             yield _(

@@ -80,7 +80,7 @@ def _format_sorted(names: Iterable[str]) -> str:
 
 
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
-    queues = cluster.snapshot().queues
+    queues = cluster.current_snapshot().queues
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
@@ -199,7 +199,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
         # Length limits are respected by the run, and the assessment reports differences in priorities.
         old, new = (side.adapter() for side in self._rows(params))
-        targets = {queue.key: queue for queue in new.snapshot().queues}
+        targets = {queue.key: queue for queue in new.current_snapshot().queues}
         sources = [queue for queue in count_drained_queues(old, params.vhosts) if queue.key in targets]
         before = old.topology().behaviors(sources)
         for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
@@ -238,8 +238,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
                 phase = Phase(now, cursor["started_at"], unused_since if is_cutover else None, is_ending)
                 queues: dict[direction.Side, Sequence[Queue]] = {
-                    "old": old.snapshot().queues,
-                    "new": new.snapshot().queues,
+                    "old": old.current_snapshot().queues,
+                    "new": new.current_snapshot().queues,
                 }
                 for bridge in bridges:
                     bridge.poll(queues, phase, accepts_loss=is_accepted("loss", params))
@@ -315,7 +315,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
         streams, short_copies = [], []
-        for queue in old.snapshot().queues:
+        for queue in old.current_snapshot().queues:
             if (history := histories.get(queue.key)) and history.stream_end is not None:
                 notices = list(describe_incomplete_copies(old, [queue], new))
                 streams.append(StreamCopy(queue.vhost, queue.name, history.stream_end, bool(notices)))
