@@ -16,7 +16,7 @@ from django.utils import timezone
 from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
-from brokers.features.moves.operations.to_quorum import ConvertToQuorum
+from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job
 from brokers.models import Cluster, Operation
@@ -170,6 +170,29 @@ def _try_publish(channel: Any) -> bool:
         channel.basic_publish("", "orders", f"old {BACKLOG}".encode())
         return True
     return False
+
+
+def test_temporary_queue_is_kept_while_its_leader_stalls(
+    shop: Cluster, rabbit: RabbitCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore_routing = QueueConversion.restore_routing
+
+    def restore_then_stall(conversion: QueueConversion) -> None:
+        """Suspend the leader once, when the temporary queue has the only copy of the messages."""
+        restore_routing(conversion)
+        monkeypatch.setattr(QueueConversion, "restore_routing", restore_routing)
+        resource = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{conversion.temporary_name}">>)'
+        rabbit.control(
+            0,
+            "eval",
+            f"{{ok, Q}} = rabbit_amqqueue:lookup({resource}), {{Name, _}} = amqqueue:get_pid(Q), "
+            "P = whereis(Name), "
+            "spawn(fun() -> erlang:suspend_process(P), timer:sleep(5000), erlang:resume_process(P) end), ok.",
+        )
+
+    monkeypatch.setattr(QueueConversion, "restore_routing", restore_then_stall)
+    run_to_success(start_conversion(shop))
+    assert sorted(drain(rabbit)) == [("old", number) for number in range(BACKLOG)]
 
 
 def test_second_conversion_waits_while_the_vhost_is_locked(shop: Cluster, rabbit: RabbitCluster) -> None:

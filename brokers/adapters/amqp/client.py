@@ -255,6 +255,21 @@ class AmqpClient:
         reply = self.call(methods.QueueDeclare(queue, passive=True), methods.QueueDeclareOk)
         return reply.message_count, reply.consumer_count
 
+    def is_empty_and_unused(self, queue: str) -> bool:
+        """Return whether a queue certainly has no ready message and no consumer. May requeue one message.
+
+        RabbitMQ also counts (0, 0) if a quorum queue's leader does not answer within 250 ms. The count is therefore
+        repeated with a consumer of this client, which only a real answer includes.
+        """
+        if self.count(queue) != (0, 0):
+            return False
+        tag = self.consume(queue, 1)
+        is_empty = self.count(queue) == (0, 1) and self.next(IDLE_TIMEOUT_S) is None
+        self.cancel_consumer(tag)
+        is_empty = is_empty and not self._buffered
+        self.requeue_all()
+        return is_empty
+
     def consume(self, queue: str, prefetch: int) -> str:
         """Start a consumer and return its tag. ``prefetch`` is in addition to the prefetch of earlier consumers."""
         self._consumed_queue = queue

@@ -471,7 +471,7 @@ class QueueConversion:
 
     def delete_temporary_if_empty(self, client: AmqpClient) -> bool:
         """Delete the temporary queue and its resources if it is empty and unused. Return whether it was."""
-        if client.count(self.temporary_name) != (0, 0):
+        if not client.is_empty_and_unused(self.temporary_name):
             return False
         self._topology.delete_queue((self._vhost, self.temporary_name))
         self.delete_temporary_resources()
