@@ -261,8 +261,11 @@ class AmqpClient:
         RabbitMQ also counts (0, 0) if a quorum queue's leader does not answer within 250 ms. The count is therefore
         repeated with a consumer of this client, which only a real answer includes.
         """
-        if self.count(queue) != (0, 0):
-            return False
+        # A lagging replica can delay the delivery of the only message. The canceled consumer then still holds it,
+        # and the second probe counts that consumer.
+        return self.count(queue) == (0, 0) and self._probe_is_empty(queue) and self._probe_is_empty(queue)
+
+    def _probe_is_empty(self, queue: str) -> bool:
         tag = self.consume(queue, 1)
         is_empty = self.count(queue) == (0, 1) and self.next(IDLE_TIMEOUT_S) is None
         self.cancel_consumer(tag)
