@@ -25,7 +25,7 @@ from brokers.framework.operations import MAX_SCANNED_OPERATIONS, requirements_of
 from brokers.models import Cluster, Event, Operation
 from brokers.templatetags.formatting import STATUS_STYLES
 from brokers.text.formatting import UNKNOWN, duration, number
-from brokers.text.naming import queue_name
+from brokers.text.naming import queue_name, split_queue_name
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.views import filters
 from monitoring.alerts.views.active import VIEW_ALERTS
@@ -221,7 +221,10 @@ class IncidentReport:
             names = [
                 name
                 for name, _count in _count_by_subject(events)
-                if all(cluster.scope.includes(*key) for key in self._queues_named(name))
+                if all(
+                    cluster.scope.includes(*key)
+                    for key in (*self._queues_named(name), *split_queue_name(name))
+                )
             ]
             events = events.filter(subject__in=names)
         for name, count in _count_by_subject(events.filter(severity=Event.Severity.WARNING)):
@@ -241,8 +244,7 @@ class IncidentReport:
 
     def _queues_named(self, name: str) -> list[QueueKey]:
         """Return the queues that an event can be about: "a: b" is b in the virtual host a, or a name in "/"."""
-        splits = [(name[:at], name[at + 2 :]) for at in range(len(name)) if name.startswith(": ", at)]
-        candidates = [*splits, ("/", name)]
+        candidates = [*split_queue_name(name), ("/", name)]
         return [key for key in candidates if key in self._known_queues] or candidates
 
     def _queues(self) -> Table:

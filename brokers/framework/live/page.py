@@ -32,7 +32,7 @@ from brokers.framework.live.query_cache import CachedResult, query_cache
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
-from brokers.text.naming import queue_name
+from brokers.text.naming import queue_name, split_queue_name
 
 T = TypeVar("T")
 Context = Mapping[str, Any]
@@ -275,10 +275,13 @@ class RecentActivity:
     def events(self) -> list[models.Event]:
         """The most recent events, newest first."""
         events = self._cluster.events
-        queryset = (
-            events.root_causes() if self._queue is None else events.filter(subject=queue_name(*self._queue))
-        )
-        return list(queryset[:MAX_FEED_ITEMS])
+        if self._queue is None:
+            return list(events.root_causes()[:MAX_FEED_ITEMS])
+        subject = queue_name(*self._queue)
+        # The queue "a: b" in "/" has the subject of the queue b in the virtual host a.
+        if not all(self._cluster.scope.includes(*key) for key in split_queue_name(subject)):
+            return []
+        return list(events.filter(subject=subject)[:MAX_FEED_ITEMS])
 
     @property
     def timeline(self) -> list[models.Operation | models.Event]:

@@ -16,6 +16,7 @@ from brokers.features.queues.operations import Purge
 from brokers.framework.live.page import RecentActivity
 from brokers.framework.operations.runner import confirm, run
 from brokers.models import BackupQueue, Cluster, Event, Operation
+from brokers.permissions.permission_scope import Scope
 from brokers.text.csv_export import csv_lines
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
@@ -76,3 +77,11 @@ def test_text_that_is_not_utf_8_can_be_stored_linked_and_exported(row: Cluster) 
     assert Event.objects.get(subject=text).text == text
     assert resolve(reverse("queue", args=(row.slug, "/", text))).kwargs["name"] == text
     assert "".join(csv_lines(["key"], [{"key": text}])).split() == ["key", "a\\udcff"]
+
+
+def test_a_limited_role_cannot_reach_events_through_a_name_with_a_prefix(row: Cluster) -> None:
+    event = row.events.create(severity="info", subject="payroll: salaries", text="purged")
+    row.scope = Scope(frozenset({("/", "*")}))
+    assert RecentActivity(row, ("/", "payroll: salaries")).events == []
+    row.scope = Scope(frozenset({("payroll", "*")}))
+    assert RecentActivity(row, ("payroll", "salaries")).events == [event]

@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import socket
+import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
@@ -135,7 +136,8 @@ def describe_error(error: BaseException) -> str:
     """Return a readable description of a connection error."""
     if isinstance(error, ControlError):
         return error.text
-    if isinstance(error, OSError) and error.errno:
+    # The number of an SSLError is OpenSSL's, not the system's.
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno)
     return str(error) or type(error).__name__
 

@@ -98,7 +98,8 @@ def parse_properties(raw: Mapping[str, object]) -> BasicProperties:
     for name, value in raw.items():
         expected_type = types.get(name)
         if expected_type is None or not isinstance(value, expected_type) or isinstance(value, bool):
-            raise bad_params(f"invalid value {value!r:.200} for the AMQP message property {name!r}")
+            # The error is stored with the operation, whose viewers may not be allowed to read messages.
+            raise bad_params(f"invalid {type(value).__name__} value for the AMQP message property {name!r}")
         values[name] = parse_table(value, name) if name == "headers" else value
     if "timestamp" in values:
         values["timestamp"] = Timestamp(values["timestamp"])
