@@ -9,6 +9,7 @@ from typing import Final
 
 from brokers.embedded.engine import PRODUCT_NAME as PRODUCT_NAME
 from brokers.embedded.engine.control.definition_rows import PolicyRow
+from brokers.embedded.engine.control.definitions import OPERATOR_POLICY as OPERATOR_POLICY
 from brokers.embedded.engine.control.definitions import SECTIONS as SECTIONS
 from brokers.embedded.engine.control.definitions import Definitions as Definitions
 from brokers.embedded.engine.control.definitions import Item as Item

@@ -57,6 +57,8 @@ class Link:
     """Messages forwarded per second."""
     backlog: int | None = None
     """Ready and unacked messages at the source. A blocked link holds a whole prefetch of them unacked."""
+    forwarded: int = 0
+    """Messages forwarded since the link started. Only the embedded cluster reports them."""
 
     @property
     def component(self) -> str:

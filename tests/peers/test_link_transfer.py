@@ -104,8 +104,6 @@ def test_links_change_sides_and_return(
     embedded.content().import_definitions(definitions_of(absent_items(cluster, embedded.content(), [live])))
     assert links.linked_vhosts(cluster, live) == [live]
     assert "may refer to RabbitMQ itself" in " ".join(links.link_warnings(cluster, [live]))
-    [risk] = links.link_risks(cluster, embedded, [live])
-    assert "counted: copies." in risk.text, "the backlog of the upstream can be counted"
     confirmed: set[int] = set()
     received: dict[str, set[int]] = {queue: set() for queue in QUEUES}
 
@@ -121,6 +119,8 @@ def test_links_change_sides_and_return(
     def transfer(*, to_rabbitmq: bool) -> None:
         new, old = (cluster, embedded) if to_rabbitmq else (embedded, cluster)
         assert len(list(links.describe_link_problems(old, new, [live], to_rabbitmq=to_rabbitmq))) == 3
+        [risk] = links.link_risks(old, new, [live], to_rabbitmq=to_rabbitmq)
+        assert {key.name for key in definitions if key.name in risk.text} == {"copies", "partner"}
         with partner_traffic(port, partner, confirmed):
             next(links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq))  # It is interrupted.
             steps = links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq)

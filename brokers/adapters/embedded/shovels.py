@@ -121,6 +121,7 @@ def _link(row: LinkRow, is_primary: bool) -> Link:
         error_at=row.error_at,
         rate=row.rate,
         backlog=None if row.backlog is None else row.backlog + row.unacked,
+        forwarded=row.forwarded,
     )
 
 

@@ -124,6 +124,10 @@ class Content(ABC):
         """Return the ``queues`` whose messages can be backed up, with the nodes to read them from."""
         return [queue for queue in queues if queue.replicated]
 
+    def may_omit_bindings(self, queue: Queue) -> bool:
+        """Return whether ``definitions`` can lack the bindings of ``queue`` in its current state."""
+        return False
+
     def skip_reason(self, queue: Queue) -> str:
         """Return why a queue's messages cannot be backed up, or an empty string if the user needs no warning."""
         if queue.exclusive:

@@ -29,6 +29,9 @@ from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE a
 from brokers.embedded.engine.core.routing.tracing import RoutingStep as RoutingStep
 from brokers.embedded.engine.core.routing.tracing import Via as Via
 
+ParameterKey = tuple[str, str, str]
+"""The component, virtual host and name of a runtime parameter."""
+
 
 class Topology(ABC):
     """Reads and changes queues, exchanges and bindings.
@@ -36,6 +39,9 @@ class Topology(ABC):
     All methods raise ``ClusterError`` subclasses: ``NotFound`` for a missing object, ``RequestRejected`` with
     the broker's message for an invalid request, and ``TemporarilyUnavailable`` while there is no quorum.
     """
+
+    if_empty_counts_unacked = True
+    """False if ``delete_queue`` takes a queue with only unacknowledged messages as empty."""
 
     @abstractmethod
     def exchanges(self, query: Query = ALL) -> Listing[ExchangeRow]:
@@ -125,9 +131,18 @@ class Topology(ABC):
     ) -> int:
         """Delete a queue and return its ready message count. Raise ``RequestRejected`` if a condition fails.
 
-        ``if_empty`` counts unacknowledged messages on the embedded cluster, but not on RabbitMQ. The embedded
-        cluster deletes a queue that is fenced or has no leader only with ``force``. RabbitMQ always does.
+        The embedded cluster deletes a queue that is fenced or has no leader only with ``force``. RabbitMQ always
+        does, and a stream only without conditions.
         """
+
+    def exchanges_losing_backlog(
+        self, policies: Sequence[PolicyRow], parameters: Sequence[ParameterKey]
+    ) -> list[str]:
+        """Return the display names of the federated exchanges whose upstream queues a change can delete.
+
+        ``policies`` are set or deleted, and ``parameters`` are set. The links of a changed upstream do not count.
+        """
+        return []
 
     @abstractmethod
     def purge(self, queue: QueueKey) -> int:

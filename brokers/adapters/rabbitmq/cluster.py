@@ -240,13 +240,7 @@ class RabbitMQCluster(Cluster):
         get, columns = self._management.get, ",".join(QUEUE_COLUMNS)
         if not self._release:
             self._update_capabilities(get("overview", columns="rabbitmq_version"), shovels=True)
-        try:
-            row = get("queues", vhost, name, columns=columns)
-        except NotFound:
-            # A classic queue whose node is down appears only in the listing.
-            row = next((row for row in get("queues", vhost, columns=columns) if row["name"] == name), None)
-            if row is None:
-                raise
+        row: Row = self._management.find_queue(vhost, name, columns=columns)
         nodes = get("nodes", columns="name,running,being_drained")
         status = []
         if row.get("type") == "quorum" and parse_release(self._release) >= REPLICA_API_SINCE:

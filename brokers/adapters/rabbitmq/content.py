@@ -32,7 +32,7 @@ from brokers.adapters.definition_items import (
     is_own_export,
 )
 from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.interfaces.content import (
     MAX_POSITION,
     MAX_STATISTICS_AGE_S,
@@ -208,6 +208,10 @@ class RabbitMQContent(Content):
     def skip_reason(self, queue: Queue) -> str:
         return "" if is_history(queue) else "History is not enabled for this queue."
 
+    def may_omit_bindings(self, queue: Queue) -> bool:
+        # With Mnesia, RabbitMQ omits the bindings of a classic queue while its node is down.
+        return queue.type == "classic" and queue.durable and not queue.exclusive and not queue.led
+
     def delayed_exchanges(self) -> list[DelayedExchange]:
         return []
 
@@ -259,7 +263,12 @@ class RabbitMQContent(Content):
         stream_name = self._stream_names.pop(queue, "") or RabbitMQHistories(self._api).source_stream(
             (vhost, name)
         )
-        stream = self._open_stream(vhost, stream_name)
+        try:
+            stream = self._open_stream(vhost, stream_name)
+        except NotFound as error:
+            # AMQP has the same error for a stream that has been deleted and for one whose node is down.
+            self._api.find_queue(vhost, stream_name, columns="name", disable_stats="true")
+            raise ClusterUnavailable(str(error)) from error
         self._stream_names[queue] = stream_name
         return stream
 

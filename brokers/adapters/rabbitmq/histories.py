@@ -74,7 +74,7 @@ class RabbitMQHistories(Histories):
     def source_stream(self, queue: QueueKey) -> str:
         """Return the name of the stream that stores a queue's messages: the queue itself, or its history stream."""
         with expect_rabbitmq_response():
-            row = self._api.get("queues", *queue, columns="type")
+            row = self._api.find_queue(*queue, columns="name,type", **WITHOUT_STATS)
             return queue[1] if row["type"] == "stream" else self.stream_name(queue)
 
     @expect_rabbitmq_response()
@@ -121,9 +121,17 @@ class RabbitMQHistories(Histories):
         for binding in expected:
             if binding not in actual:
                 self._topology.bind(binding)
-        for binding in actual:
-            if binding not in expected:
+        obsolete = [binding for binding in actual if binding not in expected]
+        if obsolete and not self._is_down(queue):
+            for binding in obsolete:
                 self._topology.unbind(binding)
+
+    def _is_down(self, queue: QueueKey) -> bool:
+        """Return whether the queue's node is down. With Mnesia, RabbitMQ then omits the queue's bindings."""
+        try:
+            return self._api.find_queue(*queue, columns="name,state", **WITHOUT_STATS).get("state") == "down"
+        except NotFound:
+            return False
 
 
 def _parse_limits(arguments: Mapping[str, Any]) -> HistoryLimits:

@@ -72,6 +72,21 @@ class Management:
         """Return the JSON at ``path``, as in ``get("queues", vhost, name)``. Each segment is quoted."""
         return self.call("GET", *path, query=query)
 
+    def find_queue(self, vhost: str, name: str, **query: object) -> dict[str, Any]:
+        """Return a queue's row, even if its node is down. ``query`` must not exclude the column ``name``.
+
+        Raises ``NotFound`` only if the queue has been deleted.
+        """
+        with expect_rabbitmq_response():
+            try:
+                return dict(self.get("queues", vhost, name, **query))
+            except NotFound:
+                # With Mnesia, a classic queue whose node is down appears only in the listing.
+                for row in self.get("queues", vhost, **query):
+                    if row["name"] == name:
+                        return dict(row)
+                raise
+
     def version(self) -> str:
         """Return the version of the node that responds, such as ``4.2.5``, or "" if it reports none."""
         with expect_rabbitmq_response():

@@ -41,7 +41,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
             uncertain_keys = _RELEASE_DEPENDENT_KEYS.get(queue.type, uncertain_keys)
         if (UNSUPPORTED_KEYS.get(queue.type, frozenset()) - uncertain_keys).intersection(policy.definition):
             return False
-        is_match = _matches(policy.pattern, queue.name)
+        is_match = match_pattern(policy.pattern, queue.name)
         return None if is_match and uncertain_keys.intersection(policy.definition) else is_match
 
     def possible_policies(
@@ -83,7 +83,7 @@ class RabbitMQPolicyMatcher(PolicyMatcher):
         return self.possible_pairs(queue, [*policies, *planned])
 
 
-def _matches(pattern: str, name: str) -> bool | None:
+def match_pattern(pattern: str, name: str) -> bool | None:
     regex = compile_stored(pattern)
     if regex is MATCH_NOTHING or (not name.isascii() and _LOCALE_DEPENDENT_SYNTAX.search(pattern)):
         return None

@@ -19,6 +19,7 @@ from brokers.adapters.interfaces.topology import (
     EffectiveSettings,
     Exchange,
     ExchangeRow,
+    ParameterKey,
     PolicyRow,
     ResourceKind,
     RoutingResult,
@@ -26,6 +27,7 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows, select
 from brokers.adapters.queue_behavior import QueueBehavior
+from brokers.adapters.rabbitmq import federation
 from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.adapters.rabbitmq.management import DOT_SEGMENTS, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model, parse_binding
@@ -69,6 +71,8 @@ UNSUPPORTED_ARGUMENTS: Final[Mapping[str, frozenset[str]]] = {
 
 class RabbitMQTopology(Topology):
     """Manages queues, exchanges and bindings through the management API."""
+
+    if_empty_counts_unacked = False
 
     def __init__(self, management: Management, counts: QueueCounts | None = None) -> None:
         self._api = management
@@ -187,6 +191,11 @@ class RabbitMQTopology(Topology):
             replace(policy, queues=queues[key], exchanges=exchanges[key]) for key, policy in by_key.items()
         )
 
+    def exchanges_losing_backlog(
+        self, policies: Sequence[PolicyRow], parameters: Sequence[ParameterKey]
+    ) -> list[str]:
+        return federation.exchanges_losing_backlog(self._api, policies, parameters)
+
     def _read_policies(self, *vhost: str) -> list[PolicyRow]:
         return parse_policies(self._api.get("policies", *vhost), self._api.get("operator-policies", *vhost))
 
@@ -277,9 +286,18 @@ class RabbitMQTopology(Topology):
     def delete_queue(
         self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
     ) -> int:
+        if (if_empty or if_unused) and self._is_stream(queue):
+            raise RequestRejected(
+                _(
+                    "RabbitMQ would ignore the condition for a stream; check the stream, and delete it without one"
+                )
+            )
         ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, **_condition_query({"if-empty": if_empty, "if-unused": if_unused}))
         return ready
+
+    def _is_stream(self, queue: QueueKey) -> bool:
+        return self._api.find_queue(*queue, columns="name,type", **WITHOUT_STATS).get("type") == "stream"
 
     def purge(self, queue: QueueKey) -> int:
         ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.

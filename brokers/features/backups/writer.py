@@ -177,8 +177,18 @@ class BackupWriter:
         backup.skipped_queues += [
             unavailable_queue_entry(source.key, source.messages, reason) for source in result.unavailable
         ]
-        message_counts = {queue.key: queue.messages or 0 for queue in self._cluster.snapshot().queues}
         uid, definitions = self._content.definitions()
+        later_queues = self._cluster.snapshot().queues
+        message_counts = {queue.key: queue.messages or 0 for queue in later_queues}
+        reason = _("The queue's node was down, so the backup can lack its bindings.")
+        backup.skipped_queues += [
+            unavailable_queue_entry(key, 0, reason)
+            for key in dict.fromkeys(
+                queue.key
+                for queue in chain(queues, later_queues)
+                if scope.includes_queue(queue) and self._content.may_omit_bindings(queue)
+            )
+        ]
         if self._keys.encrypting is None and self._content.pauses_restored_links:
             definitions = mask_definitions(definitions)
         raw = json.dumps(without_move_objects(definitions)).encode()

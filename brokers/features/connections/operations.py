@@ -123,4 +123,5 @@ def _plan_warnings(client: Client) -> Iterator[str]:
             "%(count)s messages are unconfirmed. The publisher will not receive confirms for them.",
             unconfirmed,
         )
+    yield _("Any exclusive queues of the connection will be deleted, including their unacked messages.")
     yield _("Most clients reconnect immediately. To prevent this, clear the user's permissions first.")

@@ -33,8 +33,17 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names, unsupported_reason
-from brokers.framework.operations.parameters import Internal, JsonObject, LongSecret, Name, VHostParameters
+from brokers.framework.operations.federation_risks import federation_risks
+from brokers.framework.operations.parameters import (
+    Internal,
+    JsonObject,
+    LongSecret,
+    Name,
+    TransferParameters,
+    VHostParameters,
+)
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
+from brokers.framework.operations.risks import Risk
 from brokers.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -44,7 +53,7 @@ from brokers.text.translatable import gettext_lazy, gettext_noop
 _URI_HELP: Final = "AMQP URIs with credentials, separated by spaces. Default: unchanged."
 
 
-class LinkParameters(VHostParameters):
+class LinkParameters(TransferParameters, VHostParameters):
     name: Name = Field(title=gettext_noop("Name"), description="Name of the shovel or upstream.")
     component: Component = Field(default="shovel", description="Type of the definition.")
 
@@ -119,14 +128,31 @@ class LinkOperation(OperationType[AnyLink]):
         return queue_name(params.vhost, params.name)
 
 
+def _has_own_queue(params: LinkParameters, stored: Mapping[str, Any]) -> bool:
+    """Return whether the link can have a queue at its source that RabbitMQ deletes when the link stops."""
+    if params.component == "shovel":
+        return "src-exchange" in stored
+    return stored.get("resource-cleanup-mode") != "never"
+
+
+def _restart_risks(cluster: Cluster, params: LinkParameters) -> Iterator[Risk]:
+    shovels = cluster.shovels()
+    if not shovels.keeps_state and (stored := shovels.find(params.key)) and _has_own_queue(params, stored):
+        text = _(
+            "If %s reads an exchange, RabbitMQ deletes its queue at the source when it restarts, including the "
+            "waiting and unacked messages. Stop the publishers, and wait until that queue is empty."
+        )
+        yield Risk("loss", text % params.name)
+
+
 def _interruption_warnings(
     params: LinkParameters, stored: Mapping[str, Any], keeps_state: bool
 ) -> Iterator[str]:
     """Yield the effects that stopping a link, even briefly, has on messages."""
-    if stored.get("ack-mode", "on-confirm") == "on-confirm":
-        yield _("Messages in flight stay at the source, and may reach the destination twice.")
-    else:
+    if stored.get("ack-mode", "on-confirm") != "on-confirm":
         yield _("Messages in flight can be lost, because ack-mode is %s.") % stored["ack-mode"]
+    elif keeps_state or not _has_own_queue(params, stored):
+        yield _("Messages in flight stay at the source, and may reach the destination twice.")
     if "src-exchange" in stored and not keeps_state:
         yield _(
             "The shovel reads an exchange through a queue of its own. The messages in that queue, and those "
@@ -175,6 +201,11 @@ class SetShovel(LinkOperation[SetLinkParameters]):
         ):
             warnings.append(_("Messages in flight can be lost, because ack-mode is %s.") % ack_mode)
         return Plan(tuple(lines), tuple(warnings), {"is_new": stored is None, "settings": settings}, params)
+
+    def assess_risks(
+        self, row: models.Cluster, cluster: Cluster, params: SetLinkParameters
+    ) -> Iterable[Risk]:
+        return (*_restart_risks(cluster, params), *federation_risks(cluster, parameters=[params.key]))
 
     def run(self, cluster: Cluster, params: SetLinkParameters, report: Report) -> dict[str, Any]:
         shovels = cluster.shovels()
@@ -255,6 +286,9 @@ class PauseLink(ExistingLinkOperation):
     success_message = gettext_noop("Paused %(name)s.")
     required_capability: ClassVar[Capability | None] = "pause_link"
 
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Risk]:
+        return federation_risks(cluster, parameters=[params.key])
+
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
         cluster.shovels().set_paused(params.key, self.stops_link)
         return {"name": params.name}
@@ -284,6 +318,9 @@ class RestartLink(ExistingLinkOperation):
     title = gettext_lazy("Restart link")
     plan_line = gettext_noop("%s will close its connections and connect again.")
     success_message = gettext_noop("Requested a restart of %(name)s.")
+
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Risk]:
+        return _restart_risks(cluster, params)
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
         cluster.shovels().restart(params.key)

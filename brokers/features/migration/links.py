@@ -30,8 +30,10 @@ from brokers.adapters.link_definitions import (
     name_queue,
     parse_link,
 )
+from brokers.features.migration.definitions import returning_items
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
+from brokers.framework.operations.federation_risks import federation_risks, imported_federation_risks
 from brokers.framework.operations.risks import Risk
 from brokers.text.translatable import gettext as _
 
@@ -39,8 +41,8 @@ logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S: Final = 30.0
 """Time to wait for a link that takes messages. If it stays down, they wait at its source."""
-IN_FLIGHT_PERIOD_S: Final = 2.0
-"""Time in which a running link forwards the messages that it has already received."""
+CLEANUP_PERIOD_S: Final = 2.0
+"""Time in which a deleted link of the embedded cluster deletes its queue."""
 UNKNOWN_BACKLOG_PERIOD_S: Final = 30.0
 """Time in which a running link is assumed to forward a backlog that cannot be counted."""
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
@@ -145,6 +147,8 @@ class _LinkTransfer:
     def __init__(self, key: LinkKey, item: Item, old: _Side, new: _Side) -> None:
         self._key, self._item, self._old, self._new = key, item, old, new
         self._definition = _parse(item)
+        self._backlog_ends: dict[tuple[str, str], int] = {}
+        """By source and destination, the value of ``Link.forwarded`` at which the backlog will be gone."""
 
     def steps(self) -> Iterator[str]:
         with suppress(NotFound):  # The operator has deleted the link.
@@ -154,10 +158,15 @@ class _LinkTransfer:
                 yield from self._start_then_stop()
 
     def has_unknown_backlog(self) -> bool:
-        """Return whether stopping the link on RabbitMQ deletes a queue whose messages cannot be counted."""
+        """Return whether stopping the old link deletes a queue whose messages cannot all be counted.
+
+        AMQP does not report the unacked messages of a queue on another broker.
+        """
         if isinstance(shovel := self._definition, ShovelDefinition):
             return shovel.src_exchange is not None and not all(uri.is_local for uri in shovel.src_uris)
-        return self._definition is not None and self._copies_messages() and self._count_backlog() is None
+        if not isinstance(upstream := self._definition, UpstreamDefinition):
+            return False
+        return upstream.resource_cleanup_mode != "never" and self._copies_messages()
 
     def _stop_then_start(self) -> Iterator[str]:
         self._old.cluster.shovels().set_paused(self._key, True)
@@ -180,7 +189,7 @@ class _LinkTransfer:
             return
         # A paused link of the embedded cluster keeps its queue, which would grow without a limit.
         old.cluster.shovels().delete(key)
-        yield from self._wait(lambda: "", IN_FLIGHT_PERIOD_S)
+        yield from self._wait(lambda: "", CLEANUP_PERIOD_S)
         old.cluster.content().for_own_definitions().import_definitions({"parameters": [self._item.row]})
 
     def _copies_messages(self) -> bool:
@@ -224,6 +233,14 @@ class _LinkTransfer:
 
     def _wait_for_backlog(self) -> Iterator[str]:
         """Yield notes until the old link has forwarded the messages that its successor will never receive."""
+        yield from self._wait_until_forwarded()
+        # A count can be seconds old, and omits the messages that are on their way to the link. RabbitMQ also
+        # counts 0 while the leader of a quorum queue does not respond.
+        yield from self._wait(self._describe_stalled_predecessor, UNKNOWN_BACKLOG_PERIOD_S)
+        yield from self._wait_until_forwarded()
+
+    def _wait_until_forwarded(self) -> Iterator[str]:
+        self._backlog_ends.clear()
         if (backlog := self._count_backlog()) is None:
             yield from self._wait(self._describe_stalled_predecessor, UNKNOWN_BACKLOG_PERIOD_S)
             backlog = self._count_backlog()
@@ -233,10 +250,6 @@ class _LinkTransfer:
             count = self._count_backlog()
             if count is not None or self._old.cluster.shovels().find(self._key) is None:
                 backlog = count
-        # The count of a shovel's queue on RabbitMQ is seconds old.
-        is_stale = self._old.is_rabbitmq and self._key.component == "shovel"
-        period_s = UNKNOWN_BACKLOG_PERIOD_S if is_stale else IN_FLIGHT_PERIOD_S
-        yield from self._wait(self._describe_stalled_predecessor, period_s)
 
     def _describe_stalled_predecessor(self) -> str:
         has_alarm = any(node.alarms for node in self._old.cluster.snapshot().nodes)
@@ -248,25 +261,31 @@ class _LinkTransfer:
         return ""
 
     def _count_backlog(self) -> int | None:
-        """Return the messages at the source that the old links have not received, or None if that is unknown."""
+        """Return the messages that the old links still have to forward, or None if that is unknown."""
+        if isinstance(shovel := self._definition, ShovelDefinition):
+            if shovel.src_exchange is None:
+                return 0  # A stream keeps its messages, and its length says nothing about the shovel.
+            if self._old.is_rabbitmq:
+                # A shovel's own queue is exclusive, and the applications have left.
+                vhosts = {uri.vhost or "/" for uri in shovel.src_uris if uri.is_local}
+                queues = self._old.cluster.snapshot().queues
+                counts = [queue.messages for queue in queues if queue.exclusive and queue.vhost in vhosts]
+                # A queue without statistics is not known to be empty.
+                return sum(1 if count is None else count for count in counts)
         links = [link for link in self._old.links_of(self._key) if link.type != "queue"]
-        if (definition := self._definition) is None or not links:
+        if self._definition is None or not links:
             return None
-        if isinstance(definition, UpstreamDefinition) and self._old.is_rabbitmq:
-            return self._count_upstream_queues(definition, links)
-        if isinstance(definition, ShovelDefinition) and self._old.is_rabbitmq:
-            # A shovel's own queue is exclusive, and the applications have left.
-            vhosts = {uri.vhost or "/" for uri in definition.src_uris if uri.is_local}
-            queues = self._old.cluster.snapshot().queues
-            return sum(queue.ready or 0 for queue in queues if queue.exclusive and queue.vhost in vhosts)
-        if any(link.backlog is None for link in links):
-            return None
-        prefetch = (
-            definition.src_prefetch_count
-            if isinstance(definition, ShovelDefinition)
-            else definition.prefetch_count
-        )
-        return sum(max(0, (link.backlog or 0) - prefetch) for link in links)
+        if isinstance(self._definition, UpstreamDefinition) and self._old.is_rabbitmq:
+            return self._count_upstream_queues(self._definition, links)
+        total = 0
+        for link in links:
+            if link.backlog is None:
+                return None
+            # Under traffic, the queue is never empty. Later messages also reach the successor.
+            ends = (link.source.resource, link.destination.resource)
+            end = self._backlog_ends.setdefault(ends, link.forwarded + link.backlog)
+            total += min(link.backlog, max(0, end - link.forwarded))
+        return total
 
     def _count_upstream_queues(self, upstream: UpstreamDefinition, links: Sequence[Link]) -> int | None:
         cluster, uri = self._old.cluster, upstream.uris[0]
@@ -293,18 +312,24 @@ class _LinkTransfer:
             return None
 
 
-def link_risks(rabbitmq: Cluster, embedded: Cluster, vhosts: Sequence[str]) -> Iterator[Risk]:
-    """Yield a risk of loss if links of ``vhosts`` could be stopped on RabbitMQ before they have caught up."""
-    old, new = _Side(rabbitmq, is_rabbitmq=True), _Side(embedded, is_rabbitmq=False)
+def link_risks(
+    source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
+) -> Iterator[Risk]:
+    """Yield a risk of loss if moving the links of ``vhosts`` could stop any link before it has caught up."""
+    old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
+    items = _read_links(source, vhosts)
+    yield from federation_risks(target if to_rabbitmq else source, parameters=list(items))
+    if to_rabbitmq:
+        yield from imported_federation_risks(target, returning_items(source, target.content(), vhosts))
     if names := [
         key.name
-        for key, item in _read_links(rabbitmq, vhosts).items()
+        for key, item in items.items()
         if not item["paused"] and _LinkTransfer(key, item, old, new).has_unknown_backlog()
     ]:
         text = _(
-            "RabbitMQ deletes the backlog of these links when they stop, and it cannot be counted: %s. For an "
-            "upstream, enable rabbitmq_federation_management, and allow its address in MQ_OUTGOING_ALLOWED. "
-            "Otherwise, check at their source that they keep up."
+            "The backlog of these links is deleted when they stop, and it cannot be counted: %s. Check at "
+            "their source that they keep up, or stop its publishers. If you accept this risk, the migration also "
+            "moves messages into queues that have reached their length limit."
         )
         yield Risk("loss", text % format_names(names))
 
@@ -365,8 +390,9 @@ def link_warnings(rabbitmq: Cluster, vhosts: Sequence[str]) -> Iterator[str]:
             if OFFSET_ARGUMENT in shovel.src_consumer_args or shovel.src_delete_after != "never"
         ],
         _(
-            "RabbitMQ leaves its queues at these upstreams (resource-cleanup-mode is never): %s. Delete them after "
-            "the migration, or they grow without a limit."
+            "RabbitMQ leaves its queues at these upstreams (resource-cleanup-mode is never): %s. After the "
+            "migration, check that no message in them is missing here. Then delete them, or they grow without "
+            "a limit."
         ): [key.name for key, upstream in upstreams.items() if upstream.resource_cleanup_mode == "never"],
     }
     for text, names in findings.items():

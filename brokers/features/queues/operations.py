@@ -260,8 +260,14 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         with_history = histories.limits_by_queue() if histories is not None else {}
 
         def delete(key: QueueKey) -> QueueActionResult:
+            if_unused = params.if_unused
+            if params.if_empty and not topology.if_empty_counts_unacked:
+                if cluster.queue(*key).unacked:
+                    raise RequestRejected(_("%s has unacked messages.") % queue_name(*key))
+                # The statistics are seconds old, so any consumer may hold messages.
+                if_unused = True
             count = topology.delete_queue(
-                key, if_empty=params.if_empty, if_unused=params.if_unused, force=params.force
+                key, if_empty=params.if_empty, if_unused=if_unused, force=params.force
             )
             if histories is not None and key in with_history:
                 histories.disable(key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Final, Literal
 
 from pydantic import Field
@@ -35,6 +36,7 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.framework.operations.bulk import describe_queues
+from brokers.framework.operations.federation_risks import federation_risks
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import (
     Internal,
@@ -44,6 +46,7 @@ from brokers.framework.operations.parameters import (
     P,
     Positions,
     QueueParameters,
+    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
@@ -103,7 +106,7 @@ class BindingParameters(VHostParameters):
         )
 
 
-class PolicyParameters(VHostParameters):
+class PolicyParameters(TransferParameters, VHostParameters):
     name: Name = Field(title=gettext_noop("Name"), description="Name of the policy.")
     operator: bool = Field(
         default=False,
@@ -127,10 +130,13 @@ class SetPolicyParameters(PolicyParameters):
         description="Priority of the policy. The highest matching priority wins.",
     )
 
+    def policy_values(self) -> dict[str, Any]:
+        return {name: value for name, value in self.public_values().items() if name != "accept_risks"}
+
     @property
     def policy(self) -> PolicyRow:
         """The ``Policy`` to store. Valid only after ``plan()`` has filled in the omitted fields."""
-        return PolicyRow(**self.public_values())
+        return PolicyRow(**self.policy_values())
 
 
 def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> ExchangeRow | None:
@@ -391,11 +397,13 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         matching = matching_queues(matcher, policy, cluster.snapshot().queues)
         competing = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
         losses = predict_losses(matcher, matching, policies, [*others, policy])
+        is_change = before is None or replace(before, queues=0, exchanges=0) != policy
         return Plan(
             tuple(_policy_lines(params, before, [queue.name for queue in matching])),
             (*_loss_warnings(losses), *_policy_warnings(params, bool(matching), competing)),
-            {**params.public_values(), "before": str(before), "loses": bool(losses)},
+            {**params.policy_values(), "before": str(before), "loses": bool(losses)},
             params,
+            risks=federation_risks(cluster, [policy, before or policy]) if is_change else (),
         )
 
     def run(self, cluster: Cluster, params: SetPolicyParameters, report: Report) -> dict[str, Any]:
@@ -406,7 +414,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         self, cluster: Cluster, params: SetPolicyParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         stored = _find_policy(cluster.topology().policies(params.vhost), params)
-        return differences(params.name, stored, params.public_values())
+        return differences(params.name, stored, params.policy_values())
 
 
 def _merge_policy(before: PolicyRow | None, params: SetPolicyParameters) -> SetPolicyParameters:
@@ -527,7 +535,13 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
         matching = matching_queues(matcher, policy, cluster.snapshot().queues)
         losses = predict_losses(matcher, matching, policies, [p for p in policies if p is not policy])
         basis = {"policy": str(policy), "loses": bool(losses)}
-        return Plan(tuple(lines), tuple(_loss_warnings(losses)), basis, params)
+        return Plan(
+            tuple(lines),
+            tuple(_loss_warnings(losses)),
+            basis,
+            params,
+            risks=federation_risks(cluster, [policy]),
+        )
 
     def run(self, cluster: Cluster, params: PolicyParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_policy(params.vhost, params.name, operator=params.operator)

@@ -585,6 +585,7 @@ def test_a_partner_is_a_client_even_if_its_shovel_has_the_name_of_a_paused_one(
         ("shovel", {"src-uri": "amqp://partner", "src-queue": "news", "dest-uri": "amqp://"}, False),
         ("shovel", {"src-uri": "amqp://", "src-exchange": "news", "dest-uri": "amqp://partner"}, False),
         ("federation-upstream", {"uri": "amqp://partner"}, True),
+        ("federation-upstream", {"uri": "amqp://partner", "resource-cleanup-mode": "never"}, False),
     ],
 )
 def test_a_backlog_that_cannot_be_counted_is_a_risk_of_loss(
@@ -676,7 +677,7 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
         side.health_report = Health((Link("/", "out", "dynamic", "running"),))
     monkeypatch.setattr(FakeShovels, "set_paused", set_paused := Mock())
     monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
-    rabbit.put(queue("amq.gen-1", exclusive=True, ready=7))
+    rabbit.put(replace(queue("amq.gen-1", exclusive=True, ready=2), unacked=5, messages=7))
     steps = links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
     assert list(islice(steps, 5))[-1] == "out: 7 waiting at the source"
     rabbit.put(queue("amq.gen-1", exclusive=True, ready=0))
@@ -688,8 +689,8 @@ def test_a_shovel_forwards_its_own_queue_before_it_stops(
     assert "still active on RabbitMQ" in problem, "its definition is paused, but it runs"
 
 
-@pytest.mark.parametrize("counts", [[9, None, None, None, 0], [None, 9, None, None, 0]])
-def test_a_failed_count_does_not_end_the_wait_for_an_upstream(
+@pytest.mark.parametrize("counts", [[9, None, None, None, 0, 0], [None, 9, None, None, 0, 0], [0, 9, 0]])
+def test_a_failed_count_or_a_single_zero_does_not_end_the_wait_for_an_upstream(
     rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch, counts: list[int | None]
 ) -> None:
     key, value = LinkKey("federation-upstream", "/", "partner"), {"uri": "amqp://partner"}
@@ -699,13 +700,37 @@ def test_a_failed_count_does_not_end_the_wait_for_an_upstream(
     rabbit.shovels().put(key, value)
     monkeypatch.setattr(FakeShovels, "set_paused", Mock())
     monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
-    monkeypatch.setattr(links, "IN_FLIGHT_PERIOD_S", 0)
     monkeypatch.setattr(links._LinkTransfer, "_refuse_shared_queue", Mock())
     monkeypatch.setattr(links._LinkTransfer, "_count_upstream_queues", count := Mock(side_effect=counts))
     assert "partner: 9 waiting at the source" in list(
         links.transfer_links(rabbit, embedded, ["/"], to_rabbitmq=False)
     )
     assert count.call_count == len(counts)
+
+
+def test_a_rollback_waits_until_a_busy_link_has_forwarded_its_backlog(
+    rabbit: Side, embedded: Side, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = LinkKey("shovel", "/", "in")
+    value = {"src-uri": "amqp://partner", "src-exchange": "news", "dest-uri": "amqp://"}
+    link = Link("/", key.name, "dynamic", "running", backlog=50)
+    for side in (rabbit, embedded):
+        side.define("parameters", component=key.component, name=key.name, value=value)
+        side.health_report = Health((link,))
+    embedded.shovels().put(key, value)
+    monkeypatch.setattr(FakeShovels, "set_paused", Mock())
+    monkeypatch.setattr(links, "UNKNOWN_BACKLOG_PERIOD_S", 0)
+    monkeypatch.setattr(links, "CLEANUP_PERIOD_S", 0)
+    steps = links.transfer_links(embedded, rabbit, ["/"], to_rabbitmq=True)
+    assert list(islice(steps, 5))[-1] == "in: 50 waiting at the source"
+    embedded.health_report = Health((replace(link, forwarded=30),))
+    assert next(steps) == "in: 20 waiting at the source"
+    embedded.health_report = Health((replace(link, forwarded=50),))
+    assert next(steps) == "in: 50 waiting at the source", "the first count may have been outdated"
+    assert embedded.shovels().find(key)
+    embedded.health_report = Health((replace(link, forwarded=100),))
+    assert not list(steps)
+    assert embedded.shovels().find(key) is None
 
 
 def test_a_link_is_resumed_on_rabbitmq_without_the_embedded_cluster(

@@ -54,8 +54,9 @@ from brokers.framework.operations.base import (
     refuse_if_unmasking,
 )
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer, preflight
+from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.filters import message_filters
-from brokers.framework.operations.risks import Risk, is_accepted, risk_refusal, risks_of_alterations
+from brokers.framework.operations.risks import is_accepted, risk_refusal, risks_of_alterations
 from brokers.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import size
@@ -181,10 +182,10 @@ class Restore(MessageTransfer[RestoreParameters]):
                     "Messages that were restored earlier are skipped. A full queue waits for a later run."
                 ),
             )
-        risks: tuple[Risk, ...] = ()
+        risks = imported_federation_risks(cluster, definitions.creatable)
         if (publisher := cluster.client_publisher()) is not None:
             alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
-            risks = risks_of_alterations(alterations)
+            risks += risks_of_alterations(alterations)
             if not is_complete:
                 warnings.append(
                     gettext(

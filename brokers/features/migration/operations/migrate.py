@@ -154,8 +154,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             if publishers and queue.vhost == vhost
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
-        if not self.to_rabbitmq:
-            risks += link_risks(old, new, vhosts)
+        risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
         return Plan(
             tuple(line % values for line in lines),
             (*warnings, *self._warnings(views, clients)),
@@ -263,7 +262,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
 
     def _transfer_links(self, old: Cluster, new: Cluster, params: AnyMigration) -> Iterator[str]:
         """Yield the notes of ``transfer_links``, which also covers the links that were created since the plan."""
-        while not self.to_rabbitmq and (refusal := risk_refusal(link_risks(old, new, params.vhosts), params)):
+        while refusal := risk_refusal(
+            link_risks(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq), params
+        ):
             yield refusal
         self._copy_definitions(old, new, params.vhosts, "policies", "parameters")
         yield from transfer_links(old, new, params.vhosts, to_rabbitmq=self.to_rabbitmq)

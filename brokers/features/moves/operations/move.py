@@ -76,6 +76,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
+from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.risks import Risk
 from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
@@ -151,7 +152,7 @@ def _with_inspection(
         % PREFETCH,
         *describe_inspection(link.source, contents),
     ]
-    risks = list(alteration_risks(link.source, queues, contents, lossy_publishers(link)))
+    risks = [*plan.risks, *alteration_risks(link.source, queues, contents, lossy_publishers(link))]
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
             _(
@@ -380,7 +381,8 @@ class MoveVHost(Move[MoveParameters]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved)
+        risks = imported_federation_risks(link.target, missing)
+        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, risks=risks)
         return _with_inspection(plan, row, link, moving)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:

@@ -1,0 +1,60 @@
+"""Predicts which changes make RabbitMQ restart the links of a federated exchange.
+
+A link that stops deletes its queue at the upstream, even if it starts again at once. Releases 3.10 and 4.2 stop it
+after any change to the exchange's policy or operator policy. They identify upstreams and their sets only by name,
+so a change in one virtual host also stops links in the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
+from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.policies import parse_policies
+from brokers.adapters.rabbitmq.policy_resolution import match_pattern
+from brokers.embedded.engine.core.metadata.parameters import UPSTREAM, UPSTREAM_SET
+from brokers.text.naming import queue_name
+
+
+@expect_rabbitmq_response()
+def exchanges_losing_backlog(
+    api: Management, policies: Sequence[PolicyRow], parameters: Sequence[ParameterKey]
+) -> list[str]:
+    """Implement ``Topology.exchanges_losing_backlog``."""
+    upstreams = [(vhost, name) for component, vhost, name in parameters if component == UPSTREAM]
+    has_set = any(component == UPSTREAM_SET for component, _vhost, _name in parameters)
+    if not (policies or upstreams or has_set):
+        return []
+    federating = {
+        (policy.vhost, policy.name): policy
+        for policy in parse_policies(api.get("policies"), [])
+        if any(key.startswith(UPSTREAM) for key in policy.definition)
+    }
+    namesake_vhosts = {
+        row["vhost"]
+        for row in (api.get("parameters", UPSTREAM) if federating and upstreams else ())
+        if any(row["name"] == name and row["vhost"] != vhost for vhost, name in upstreams)
+    }
+    names = []
+    for vhost in sorted({vhost for vhost, _name in federating}):
+        is_restarted = has_set or vhost in namesake_vhosts
+        changed = [policy for policy in policies if policy.vhost == vhost]
+        for row in api.get("exchanges", vhost, disable_stats="true") if is_restarted or changed else ():
+            current = federating.get((vhost, row.get("policy")))
+            if current and (
+                is_restarted or any(_may_alter(policy, current, row["name"]) for policy in changed)
+            ):
+                names.append(queue_name(vhost, row["name"]))
+    return names
+
+
+def _may_alter(changed: PolicyRow, current: PolicyRow, exchange: str) -> bool:
+    """Return whether setting or deleting ``changed`` can affect an exchange that has the policy ``current``."""
+    if not changed.operator and changed.name == current.name:
+        return True
+    return (
+        changed.apply_to in ("all", "exchanges")
+        and (changed.operator or changed.priority >= current.priority)
+        and match_pattern(changed.pattern, exchange) is not False
+    )

@@ -1,0 +1,161 @@
+"""The console does not trust RabbitMQ where it ignores a condition, hides a queue or deletes one implicitly."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pika
+import pytest
+from pika.adapters.blocking_connection import BlockingChannel
+
+from brokers.adapters.definition_items import Item
+from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.histories import HistoryLimits
+from brokers.adapters.interfaces.shovels import Component, LinkKey
+from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
+from brokers.features.backups import schedule
+from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations.federation_risks import imported_federation_risks
+from brokers.framework.operations.parameters import parse_parameters
+from brokers.management.common import run_operation
+from brokers.models import Cluster, Operation
+from tests.bench.rabbitmq import RabbitCluster, Release
+from tests.timeouts import until
+
+
+@pytest.fixture
+def row(db: None, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    monkeypatch.setattr(worker, "enqueue", lambda pk: None)
+    return Cluster.objects.create(slug="rabbit", name="Rabbit", kind=Cluster.Kind.RABBITMQ, settings=options)
+
+
+@contextmanager
+def open_channel(port: int) -> Iterator[BlockingChannel]:
+    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, heartbeat=0)) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        yield channel
+
+
+@pytest.mark.parametrize("holder", ["stream", "consumer", "get"])
+def test_a_queue_with_messages_is_not_deleted_as_empty(
+    row: Cluster, rabbit: RabbitCluster, holder: str
+) -> None:
+    cluster, name = row.adapter(), uuid4().hex
+
+    def delete(**conditions: bool) -> str:
+        params = {"queues": [["/", name]], **conditions}
+        operation = runner.plan_and_confirm(OPERATION_TYPES["delete-queue"], row, params)
+        run_operation(operation)
+        return operation.state
+
+    with open_channel(rabbit.ports[0]) as channel:
+        queue_type = "stream" if holder == "stream" else "classic"
+        channel.queue_declare(name, durable=True, arguments={"x-queue-type": queue_type})
+        channel.basic_publish("", name, b"order")
+        if holder == "consumer":
+            next(channel.consume(name))
+        elif holder == "get":
+            channel.basic_get(name)
+            until(lambda: cluster.queue("/", name).unacked, "the statistics count the message")
+        assert delete(if_empty=True) == Operation.State.FAILED
+        assert cluster.has_queue(("/", name))
+    assert delete() == Operation.State.DONE
+
+
+@pytest.mark.parametrize(
+    ("component", "value", "is_risk"),
+    [
+        ("federation-upstream", {"uri": "amqp://"}, True),
+        ("federation-upstream", {"uri": "amqp://", "resource-cleanup-mode": "never"}, False),
+        ("shovel", {"src-uri": "amqp://", "src-exchange": "amq.match", "dest-uri": "amqp://"}, True),
+        ("shovel", {"src-uri": "amqp://", "src-queue": "restarted", "dest-uri": "amqp://"}, False),
+    ],
+)
+def test_restarting_a_link_with_its_own_queue_is_a_risk_of_loss(
+    row: Cluster, component: Component, value: dict[str, str], is_risk: bool
+) -> None:
+    cluster, key = row.adapter(), LinkKey(component, "/", uuid4().hex)
+    cluster.shovels().put(key, value)
+    try:
+        for name, params in (("restart-link", {"component": component}), (f"set-{component}", {})):
+            kind = OPERATION_TYPES[name]
+            for accepted in ([], ["loss"]):
+                values = {"vhost": "/", "name": key.name, "accept_risks": accepted, **params}
+                plan = kind.plan(row, cluster, parse_parameters(kind, values))
+                assert bool(plan.refusal) is (is_risk and not accepted), plan.refusal
+                assert ("stay at the source" in " ".join(plan.warnings)) is not is_risk
+    finally:
+        cluster.shovels().delete(key)
+
+
+def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Cluster) -> None:
+    cluster, vhost = row.adapter(), uuid4().hex
+    cluster.administration().set_vhost(vhost)
+    cluster.administration().set_permission(PermissionRow(".*", ".*", ".*", user="guest", vhost=vhost))
+    cluster.topology().declare_exchange(Exchange(vhost, "events", "topic"))
+    definition = {"federation-upstream-set": "all"}
+    cluster.administration().set_policy(
+        PolicyRow("federate", "^events$", "exchanges", 1, definition, vhost=vhost)
+    )
+
+    def is_risk(name: str, /, **values: object) -> bool:
+        kind = OPERATION_TYPES[name]
+        plan = kind.plan(row, cluster, parse_parameters(kind, {"vhost": vhost, **values}))
+        return f"federated exchanges: {vhost}: events." in plan.refusal
+
+    other: dict[str, object] = {"name": "limit", "pattern": ".*", "definition": {"max-length": 9}}
+    assert is_risk("delete-policy", name="federate")
+    assert is_risk("set-policy", name="federate", priority=0)
+    assert is_risk("set-policy", **other, apply_to="all", priority=1)
+    assert not is_risk("set-policy", name="federate", priority=1)
+    assert not is_risk("set-policy", **other, apply_to="all", priority=0)
+    assert not is_risk("set-policy", **other, apply_to="queues", priority=2)
+    assert imported_federation_risks(cluster, [Item("policies", {**other, "vhost": vhost, "priority": 2})])
+    assert is_risk("set-policy", **other, operator=True)
+    assert not is_risk("set-policy", **other, operator=True, apply_to="queues")
+    cluster.shovels().put(LinkKey("federation-upstream", vhost, "partner"), {"uri": "amqp://"})
+    assert is_risk("set-federation-upstream", vhost="/", name="partner", uri="amqp://")
+    assert not is_risk("set-federation-upstream", vhost="/", name="another", uri="amqp://")
+    for component in ("federation-upstream", "federation-upstream-set", "operator_policy"):
+        item = {"component": component, "name": "partner", "value": {"pattern": ".*"}}
+        owner = vhost if component == "operator_policy" else "/"
+        assert imported_federation_risks(cluster, [Item("parameters", {**item, "vhost": owner})])
+    params = {"vhost": vhost, "name": "federate", "priority": 2, "accept_risks": ["loss"]}
+    operation = runner.plan_and_confirm(OPERATION_TYPES["set-policy"], row, params)
+    run_operation(operation)
+    assert operation.state == Operation.State.DONE
+    cluster.administration().delete_vhost(vhost)
+
+
+def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
+    row: Cluster, release: Release, settings: Any, tmp_path: Path
+) -> None:
+    settings.MQ_BACKUPS = str(tmp_path / "backups")
+    with RabbitCluster(tmp_path / "rabbit", 3, management=True, release=release) as rabbit:
+        row.settings |= {"urls": rabbit.urls[:1], "amqp": [f"amqp://127.0.0.1:{rabbit.ports[0]}"]}
+        row.save()
+        cluster = row.adapter()
+        histories = cluster.histories()
+        assert histories is not None
+        with open_channel(rabbit.ports[2]) as channel:
+            channel.queue_declare("orders", durable=True)
+            channel.queue_bind("orders", "amq.direct", "orders")
+            histories.enable(("/", "orders"), HistoryLimits(10**8, 3600))
+            for _ in range(20):
+                channel.basic_publish("amq.direct", "orders", b"order")
+        rabbit.stop_node(2, signal.SIGTERM)
+        until(lambda: not cluster.queue("/", "orders").led, "the queue is down")
+
+        operation = schedule.start(row, dispatch=False, scheduled=True)
+        run_operation(operation)
+        backup = row.backups.get()
+        assert (backup.messages, backup.partial) == (20, True)
+        histories.sync_bindings()
+        stream = (ResourceKind.QUEUE, "mqconsole-history-orders")
+        assert cluster.topology().bindings("/", destination=stream).rows
