@@ -126,6 +126,13 @@ def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Clus
         item = {"component": component, "name": "partner", "value": {"pattern": ".*"}}
         owner = vhost if component == "operator_policy" else "/"
         assert imported_federation_risks(cluster, [Item("parameters", {**item, "vhost": owner})])
+    unrelated = uuid4().hex
+    cluster.administration().set_vhost(unrelated)
+    assert not is_risk("delete-vhost", vhost=unrelated)
+    item = {"component": "federation-upstream-set", "vhost": unrelated, "name": "unused"}
+    cluster.content().import_definitions({"parameters": [{**item, "value": [{"upstream": "any"}]}]})
+    assert is_risk("delete-vhost", vhost=unrelated)
+    cluster.administration().delete_vhost(unrelated)
     params = {"vhost": vhost, "name": "federate", "priority": 2, "accept_risks": ["loss"]}
     operation = runner.plan_and_confirm(OPERATION_TYPES["set-policy"], row, params)
     run_operation(operation)

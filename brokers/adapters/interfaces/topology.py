@@ -140,7 +140,8 @@ class Topology(ABC):
     ) -> list[str]:
         """Return the display names of the federated exchanges whose upstream queues a change can delete.
 
-        ``policies`` are set or deleted, and ``parameters`` are set. The links of a changed upstream do not count.
+        ``policies`` and upstream sets are set or deleted, and other ``parameters`` are set. The links of a changed
+        upstream do not count.
         """
         return []
 

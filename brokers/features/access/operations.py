@@ -24,12 +24,14 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.bulk import unknown_count_warnings
+from brokers.framework.operations.federation_risks import vhost_deletion_risks
 from brokers.framework.operations.parameters import (
     Name,
     Names,
     NonNegativeInt,
     Parameters,
     Secret,
+    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
@@ -177,16 +179,22 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         return text % str(result["vhost"])
 
 
-class DeleteVHost(AccessOperation[VHostParameters]):
+class DeleteVHostParameters(TransferParameters, VHostParameters):
+    pass
+
+
+class DeleteVHost(AccessOperation[DeleteVHostParameters]):
     """Deletes a virtual host and everything in it."""
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
     success_message = gettext_noop("Deleted virtual host %(vhost)s.")
-    parameter_model = VHostParameters
+    parameter_model = DeleteVHostParameters
     target_template = "{vhost}"
 
-    def plan(self, row: models.Cluster, cluster: Cluster, params: VHostParameters) -> Plan[VHostParameters]:
+    def plan(
+        self, row: models.Cluster, cluster: Cluster, params: DeleteVHostParameters
+    ) -> Plan[DeleteVHostParameters]:
         name = params.vhost
         vhost = find_vhost(cluster, name)
         if vhost is None:
@@ -220,14 +228,14 @@ class DeleteVHost(AccessOperation[VHostParameters]):
             *unknown_count_warnings(queues),
         )
         basis = {"queues": sorted([queue.name, queue.group] for queue in queues)}
-        return Plan(lines, warnings, basis, params)
+        return Plan(lines, warnings, basis, params, risks=vhost_deletion_risks(cluster, name))
 
-    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: DeleteVHostParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_vhost(params.vhost)
         return {"vhost": params.vhost}
 
     def verify_result(
-        self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: DeleteVHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import as_table
-from brokers.adapters.definition_items import OPERATOR_POLICY, Item
+from brokers.adapters.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
 from brokers.framework.operations.cluster_checks import format_names
@@ -33,9 +33,18 @@ def imported_federation_risks(cluster: Cluster, items: Iterable[Item]) -> tuple[
     policies, parameters = [], []
     for item in items:
         if item.section == "policies":
-            policies.append(policy_of(item.row))
+            policies.append(policy_of({"pattern": "", **item.row}))
         elif item.section == "parameters" and item["component"] == OPERATOR_POLICY:
             policies.append(policy_of({"pattern": "", **as_table(item["value"]), **item.row}, operator=True))
         elif item.section == "parameters":
             parameters.append((item["component"], item["vhost"], item["name"]))
     return federation_risks(cluster, policies, parameters)
+
+
+def vhost_deletion_risks(cluster: Cluster, vhost: str) -> tuple[Risk, ...]:
+    """Return the ``federation_risks`` of deleting the upstream sets of a virtual host together with it."""
+    # The name of a set is irrelevant. Most clusters have no federated exchange, and need no export.
+    risks = federation_risks(cluster, parameters=[(UPSTREAM_SET, vhost, "")])
+    items = items_of(cluster.content().definitions()[1], "parameters") if risks else ()
+    has_set = any((item["component"], item["vhost"]) == (UPSTREAM_SET, vhost) for item in items)
+    return risks if has_set else ()
