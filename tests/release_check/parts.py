@@ -104,7 +104,7 @@ FOLDERS: Final = (
     Folder("containers", ("containers/*",), (*DEPLOYMENT, *DOCUMENTATION), shards=4, needs=IMAGE_PART),
     Folder("client-suites", ("client_suites/*",), BROKER, shards=3),
     Folder("simulations", ("sim/*",), (*SIMULATOR, "brokers/*"), shards=2),
-    Folder("console", ("console/*",), EVERYTHING),
+    Folder("console", ("console/*",), EVERYTHING, shards=2),
     Folder("unit", ("*",), EVERYTHING),
 )
 """A test file belongs to the first entry that matches it, so every file is in exactly one part."""
