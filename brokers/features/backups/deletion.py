@@ -9,7 +9,7 @@ from typing import Final
 from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
-from brokers.features.backups.integrity import check_backups, verify_newest
+from brokers.features.backups.integrity import check_aborted_backups, check_backups, verify_newest
 from brokers.models import Backup, BackupSchedule, Operation, latest_plausible_time
 from brokers.text.translatable import gettext as _
 
@@ -28,8 +28,7 @@ def prune(schedule: BackupSchedule) -> None:
     if to_delete:
         # Only a backup that is known to be intact may displace another one.
         to_delete = expired(completed.all(), *limits) if verify_newest(schedule.cluster) else []
-    aborted_states = (Operation.State.FAILED, Operation.State.CANCELLED)
-    to_delete += schedule.cluster.backups.filter(completed__isnull=True, operation__state__in=aborted_states)
+    to_delete += check_aborted_backups(schedule.cluster)
     for backup in to_delete:
         if _reading_operation_id(backup) is not None:
             continue  # retried on the next pass

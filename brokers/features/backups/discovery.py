@@ -1,21 +1,26 @@
-"""Discover and import backups that are in the store but not in this console's database.
+"""Discover and import backups that are in the store but not in this console's database, or not as completed.
 
-They were written by another console, or by this one before it lost its database.
+They were written by another console, or by this one before it lost its database or restored an older one.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
 from django.db import transaction
+from django.db.models import QuerySet
 
 from brokers.adapters.errors import ClusterError
+from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
-from brokers.backup_storage.manifest import Manifest, read_manifest
+from brokers.backup_storage.manifest import MANIFEST_FILE, Manifest, read_manifest
 from brokers.backup_storage.store import Store
 from brokers.models import Backup, BackupQueue, Cluster
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,45 +55,75 @@ def read_manifests(names: Sequence[str]) -> Iterator[StoredBackup]:
 
 def import_backup(cluster: Cluster, manifest: Manifest) -> Backup:
     """Register a stored backup under ``cluster``. It counts as manual, so it is never pruned."""
-    with transaction.atomic():
-        backup = Backup.objects.create(
-            cluster=cluster,
-            name=manifest.name,
-            created=from_timestamp(manifest.began),
-            cut=from_timestamp(manifest.cut),
-            completed=from_timestamp(manifest.ended),
-            definitions=asdict(manifest.definitions),
-            skipped_queues=[asdict(row) for row in manifest.left_out],
-            partial=manifest.partial,
-            cluster_uid=manifest.cluster_id,
-            messages=manifest.messages,
-            size=manifest.bytes,
-            stored=manifest.stored,
-            removed_messages=sum(queue.gone for queue in manifest.queues),
-            encrypted=manifest.encrypted,
-            key_id=Keys.load().id,  # The caller has verified or signed the manifest with this key.
-        )
-        BackupQueue.objects.bulk_create(
-            BackupQueue(
-                backup=backup,
-                number=number,
-                vhost=queue.vhost,
-                name=queue.name,
-                delayed=queue.delayed,
-                arguments=queue.arguments,
-                nodes=[queue.node],
-                parts=[asdict(part) for part in queue.parts],
-                messages=queue.messages,
-                size=queue.bytes,
-                removed_messages=queue.gone,
-                time_index=queue.moments,
-                gaps=queue.gaps,
-                converted=queue.converted,
-                done=True,
-            )
-            for number, queue in enumerate(manifest.queues, 1)
-        )
+    backup = Backup(cluster=cluster, name=manifest.name)
+    record_manifest(backup, manifest)
     return backup
+
+
+def check_completed(backup: Backup) -> bool:
+    """Return whether a backup is completed, and record its manifest if only the store has it.
+
+    A restored database can be older than the store. Call this before writing to a backup or pruning it as aborted.
+
+    Raises:
+        BackupError: If the store or the manifest cannot be read.
+    """
+    store = Store()
+    if backup.completed is None and MANIFEST_FILE in store.sizes(backup.name):
+        record_manifest(backup, read_manifest(store, backup.name, Keys.load()))
+    return backup.completed is not None
+
+
+def check_incomplete(backups: QuerySet[Backup]) -> list[Backup]:
+    """Apply ``check_completed`` to ``backups``, and return those that are known to have no manifest."""
+    incomplete = []
+    for backup in backups.filter(completed__isnull=True):
+        try:
+            if not check_completed(backup):
+                incomplete.append(backup)
+        except BackupError as error:
+            logger.warning("cannot check whether backup %s was completed: %s", backup.name, error)
+    return incomplete
+
+
+@transaction.atomic
+def record_manifest(backup: Backup, manifest: Manifest) -> None:
+    """Save ``backup`` as completed, and replace its recorded contents with those of its manifest."""
+    backup.created = from_timestamp(manifest.began)
+    backup.cut = from_timestamp(manifest.cut)
+    backup.completed = from_timestamp(manifest.ended)
+    backup.definitions = asdict(manifest.definitions)
+    backup.skipped_queues = [asdict(row) for row in manifest.left_out]
+    backup.partial = manifest.partial
+    backup.cluster_uid = manifest.cluster_id
+    backup.messages = manifest.messages
+    backup.size = manifest.bytes
+    backup.stored = manifest.stored
+    backup.removed_messages = sum(queue.gone for queue in manifest.queues)
+    backup.encrypted = manifest.encrypted
+    backup.key_id = Keys.load().id  # The caller has verified or signed the manifest with this key.
+    backup.save()
+    backup.queues.all().delete()
+    BackupQueue.objects.bulk_create(
+        BackupQueue(
+            backup=backup,
+            number=number,
+            vhost=queue.vhost,
+            name=queue.name,
+            delayed=queue.delayed,
+            arguments=queue.arguments,
+            nodes=[queue.node],
+            parts=[asdict(part) for part in queue.parts],
+            messages=queue.messages,
+            size=queue.bytes,
+            removed_messages=queue.gone,
+            time_index=queue.moments,
+            gaps=queue.gaps,
+            converted=queue.converted,
+            done=True,
+        )
+        for number, queue in enumerate(manifest.queues, 1)
+    )
 
 
 def from_timestamp(seconds: float) -> datetime:

@@ -11,7 +11,8 @@ from brokers.backup_storage.manifest import MANIFEST_FILE, MAX_MANIFEST_BYTES, r
 from brokers.backup_storage.parts import fetch_verified
 from brokers.backup_storage.signing import describe_key_mismatch
 from brokers.backup_storage.store import Store
-from brokers.models import Backup, Cluster, latest_plausible_time
+from brokers.features.backups.discovery import check_incomplete
+from brokers.models import Backup, Cluster, Operation, latest_plausible_time
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -105,8 +106,15 @@ def check_backup(store: Store, backup: Backup) -> None:
         _record_key_id(store, backup)
 
 
+def check_aborted_backups(cluster: Cluster) -> list[Backup]:
+    """Return the remains of failed or canceled backups. Record those that have a manifest as completed instead."""
+    aborted_states = (Operation.State.FAILED, Operation.State.CANCELLED)
+    return check_incomplete(cluster.backups.filter(operation__state__in=aborted_states))
+
+
 def check_backups(cluster: Cluster) -> bool:
     """Check the files of all completed backups of a cluster. Return False if the store cannot be read."""
+    check_aborted_backups(cluster)
     try:
         store = Store()
         for backup in cluster.backups.filter(completed__isnull=False):

@@ -22,7 +22,12 @@ from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.supervisor import console_host
 from brokers.environment import env
 from brokers.features.backups import console_database, deletion
-from brokers.features.backups.discovery import from_timestamp, read_manifests
+from brokers.features.backups.discovery import (
+    check_incomplete,
+    from_timestamp,
+    read_manifests,
+    record_manifest,
+)
 from brokers.features.backups.operations.backup import BackUp
 from brokers.framework.operations import runner, worker
 from brokers.management.common import run_and_report
@@ -173,6 +178,7 @@ def _prepare(staged: Path, manifest: Manifest) -> None:
         call_command("migrate", interactive=False, verbosity=0, skip_checks=True)
         with transaction.atomic():
             _mark_completed(manifest)
+            check_incomplete(Backup.objects.all())
             worker.pause_all(
                 _(
                     "The console has moved to another machine. Check this operation's progress, then "
@@ -186,11 +192,9 @@ def _prepare(staged: Path, manifest: Manifest) -> None:
 
 
 def _mark_completed(manifest: Manifest) -> None:
-    """Mark the source backup as completed in the restored database, or it would be deleted as a failed backup."""
+    """Complete the source backup and its operation, which were in progress when the database was saved."""
     backup = Backup.objects.select_related("operation").get(name=manifest.name)
-    backup.completed, backup.partial = from_timestamp(manifest.ended), manifest.partial
-    backup.messages, backup.size, backup.stored = manifest.messages, manifest.bytes, manifest.stored
-    backup.save()
+    record_manifest(backup, manifest)
     if (operation := backup.operation) is not None:
         operation.state, operation.progress, operation.finished = Operation.State.DONE, 100, timezone.now()
         operation.step = operation.lease = ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import time
 from collections.abc import Generator
 from contextlib import closing
@@ -199,6 +200,22 @@ def test_recovery_from_a_corrupt_archive_leaves_no_backup(row: Cluster, logs: Fa
     assert operation.state == Operation.State.FAILED
     assert "corrupt or were modified" in operation.error
     assert not Backup.objects.exists()
+
+
+def test_a_recovery_that_an_older_database_resumes_keeps_its_backup(row: Cluster, logs: FakeLogs) -> None:
+    archive_row = create_archive(row)
+    assert archive_row.complete is not None
+    params = {"store": "", "archive": archive_row.name, "at": archive_row.complete.timestamp()}
+    operation = plan_and_confirm(Recovery(), row, {**params, "queues": None})
+    assert not worker.run_slice(operation.pk)
+    result = Operation.objects.get(pk=operation.pk).result
+    operation.save()  # as it was before it ran
+    Backup.objects.update(completed=None, messages=0)
+    shutil.rmtree(Path(ArchiveStore().url) / archive_row.name)
+    assert not worker.run_slice(operation.pk)
+    operation.refresh_from_db()
+    assert (operation.state, operation.result) == (Operation.State.DONE, result)
+    assert Backup.objects.get(completed__isnull=False).messages == 3
 
 
 def test_recovery_resumes_after_a_worker_crash(

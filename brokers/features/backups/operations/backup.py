@@ -27,6 +27,7 @@ from brokers.features.backups import console_database
 from brokers.features.backups.archive.extract import extract
 from brokers.features.backups.consistent_cut import list_sources
 from brokers.features.backups.discovery import (
+    check_completed,
     from_timestamp,
     import_backup,
     list_unregistered,
@@ -189,6 +190,22 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                 "scheduled": job.params.scheduled,
             },
         )
+        if not check_completed(backup):
+            yield from self._write(cluster, job, backup)
+        return {
+            "backup": backup.pk,
+            "name": backup.name,
+            "queues": backup.queues.count(),
+            "messages": backup.messages,
+            "bytes": backup.size,
+            "stored": backup.stored,
+            "removed_messages": backup.removed_messages,
+            "converted": sum(backup.queues.values_list("converted", flat=True)),
+            "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
+            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
+        }
+
+    def _write(self, cluster: Cluster, job: Job[BackUpParameters], backup: models.Backup) -> Iterator[Step]:
         keys = Keys.load()
         if backup.has_other_key or (
             backup.cut is not None and backup.encrypted != (keys.encrypting is not None)
@@ -216,18 +233,6 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                 is_uninterruptible=done == last,
             )
             last = done
-        return {
-            "backup": backup.pk,
-            "name": backup.name,
-            "queues": backup.queues.count(),
-            "messages": backup.messages,
-            "bytes": backup.size,
-            "stored": backup.stored,
-            "removed_messages": backup.removed_messages,
-            "converted": sum(backup.queues.values_list("converted", flat=True)),
-            "seconds": round((timezone.now() - backup.created).total_seconds(), 1),
-            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
-        }
 
     def verify_result(
         self, cluster: Cluster, params: BackUpParameters, result: Mapping[str, Any]
@@ -484,8 +489,22 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             operation=operation,
             defaults={"cluster": operation.cluster, "name": job.params.name, "encrypted": encrypted},
         )
+        if not check_completed(backup):
+            yield from self._write(job, backup, keys)
+        assert backup.cut is not None  # noqa: S101  every completed backup has one
+        return {
+            "backup": backup.pk,
+            "name": backup.name,
+            "moment": backup.cut.timestamp(),
+            "queues": backup.queues.count(),
+            "messages": backup.messages,
+            "bytes": backup.size,
+            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
+        }
+
+    def _write(self, job: Job[RecoveryParameters], backup: models.Backup, keys: Keys) -> Iterator[Step]:
         try:
-            if backup.encrypted != encrypted:
+            if backup.encrypted != (keys.encrypting is not None):
                 raise BackupError(
                     gettext("MQ_BACKUP_KEY was set or unset during this recovery; start a new recovery")
                 )
@@ -513,15 +532,6 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
             Store().delete(backup.name)
             backup.delete()
             raise
-        return {
-            "backup": backup.pk,
-            "name": backup.name,
-            "moment": point.moment,
-            "queues": len(archived_logs),
-            "messages": backup.messages,
-            "bytes": backup.size,
-            **partial_backup_fields([SkippedQueue(**row) for row in backup.unavailable]),
-        }
 
     def verify_result(
         self, cluster: Cluster, params: RecoveryParameters, result: Mapping[str, Any]
