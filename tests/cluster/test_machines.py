@@ -111,20 +111,23 @@ from django.utils import timezone
 from brokers.models import Cluster, Operation
 from mqconsole.accounts.models import User
 User.objects.create_user("night.shift")
-Operation.objects.create(
-    kind="purge-many", cluster=Cluster.objects.get(), params={"queues": [["/", "orders"]]}, state="running",
-    lease="another process", leased_until=timezone.now() + timedelta(minutes=1),
-)
+kinds = "pause-queue-many", "purge-many"
+for kind in kinds:
+    Operation.objects.create(
+        kind=kind, cluster=Cluster.objects.get(), params={"queues": [["/", "orders"]]}, state="running",
+        lease="another process", leased_until=timezone.now() + timedelta(minutes=1),
+    )
 call_command("console_database", "backup")
-# Only the backup may contain it: the first console would run it itself once the lease expires.
-Operation.objects.filter(kind="purge-many").update(state="cancelled")
+# Only the backup may contain them: the first console would run them itself once the leases expire.
+Operation.objects.filter(kind__in=kinds).update(state="cancelled")
 """
 CHECK_RESTORED_SCRIPT = """
 import time
 from brokers.models import Operation
 from mqconsole.accounts.models import User
 print(*User.objects.values_list("username", flat=True))
-while Operation.objects.get(kind="purge-many").state != "paused":
+assert Operation.objects.get(kind="purge-many").state == "failed"
+while Operation.objects.get(kind="pause-queue-many").state != "paused":
     time.sleep(0.1)
 """
 

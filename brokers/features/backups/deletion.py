@@ -42,7 +42,8 @@ def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, month
     """Return the finished ``backups`` that may be deleted, newest first.
 
     The retention rules are applied to all backups, and again to the complete ones alone. A partial or unreadable
-    backup therefore never displaces a complete one.
+    backup therefore never displaces a complete one. They apply to each cluster ID separately, so that the backups
+    of an empty replacement do not displace those of a lost cluster.
     """
     newest_first = sorted(backups, key=lambda backup: backup.created, reverse=True)
     complete = [
@@ -51,9 +52,12 @@ def expired(backups: Iterable[Backup], last: int, daily: int, weekly: int, month
         if not (backup.partial or backup.problem or backup.damage or backup.has_other_key)
     ]
     limits = (last, daily, weekly, monthly)
-    retained = {
-        id(backup) for group in (newest_first, complete) for backup in _select_retained(group, *limits)
-    }
+    groups = [
+        [backup for backup in candidates if backup.cluster_uid == uid]
+        for uid in {backup.cluster_uid for backup in newest_first}
+        for candidates in (newest_first, complete)
+    ]
+    retained = {id(backup) for group in groups for backup in _select_retained(group, *limits)}
     return [backup for backup in newest_first if id(backup) not in retained]
 
 

@@ -835,6 +835,7 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
     access = WRITES_QUEUES
     parameter_model = SelectionParameters
     irreversible = True
+    deletes_messages = True
     can_be_partial = True
 
     def plan(

@@ -370,6 +370,8 @@ class BackgroundOperation(OperationType[P]):
     """True if the step notes are instructions for the user, so commands print all of them."""
     cancels_on_interrupt: ClassVar[bool] = False
     """True if Ctrl-C in a command cancels the operation instead of pausing it, because a new run can replace it."""
+    deletes_messages: ClassVar[bool] = False
+    """True if the steps delete messages without keeping a copy. They then never continue from outdated progress."""
 
     @abstractmethod
     def steps(self, cluster: Cluster, job: Job[P]) -> Generator[Step, None, dict[str, Any]]:

@@ -41,6 +41,8 @@ SLEEP_INTERVAL_S: Final = 0.25
 """Interval at which a sleeping run checks for pause and cancel requests."""
 POLL_INTERVAL_S: Final = 0.5
 """Interval at which ``run_to_completion`` polls an operation that another process runs."""
+MAX_DELETION_IDLE_TIME: Final = timedelta(minutes=10)
+"""Time without a worker after which an operation that deletes messages fails instead of continuing."""
 
 State = Operation.State
 
@@ -86,6 +88,7 @@ def _runnable_operations() -> QuerySet[Operation]:
 
 def pause(operation: Operation) -> None:
     """Pause an operation before its next step, until ``resume`` is called. A cancellation prevails."""
+    _fail_idle_deletion(operation.pk)
     queryset = Operation.objects.filter(pk=operation.pk).exclude(
         control_request=Operation.ControlRequest.CANCEL
     )
@@ -97,14 +100,45 @@ def pause(operation: Operation) -> None:
 
 
 def pause_all(reason: str) -> None:
-    """Pause all open operations and mark them as interrupted, because their saved progress may be stale."""
-    queryset = Operation.objects.filter(state__in=(State.CONFIRMED, State.RUNNING))
-    queryset.update(
-        control_request=Operation.ControlRequest.PAUSE,
-        attempts=F("attempts") + 1,
-        step=reason,
-        changed=timezone.now(),
+    """Pause all open operations and mark them as interrupted, because their saved progress may be stale.
+
+    Those that delete messages fail instead. A cancellation prevails.
+    """
+    _fail_deletions(Operation.objects.all())
+    queryset = Operation.objects.filter(state__in=Operation.OPEN_STATES)
+    queryset.update(attempts=F("attempts") + 1, step=reason, changed=timezone.now())
+    _request_action(
+        queryset.exclude(control_request=Operation.ControlRequest.CANCEL), Operation.ControlRequest.PAUSE
     )
+
+
+def _fail_idle_deletion(pk: int) -> None:
+    """Fail an operation that deletes messages if no worker has run it recently, as after restoring a database dump.
+
+    Call this before any write that updates the time in ``changed``.
+    """
+    idle = Operation.objects.filter(pk=pk, changed__lt=timezone.now() - MAX_DELETION_IDLE_TIME)
+    _fail_deletions(leases.unleased(idle, LEASE_DURATION))
+
+
+def _fail_deletions(queryset: QuerySet[Operation]) -> None:
+    """Fail the open operations that delete messages, because their plans could now match newer messages."""
+    queryset = queryset.filter(state__in=Operation.OPEN_STATES)
+    for operation in queryset.all():
+        kind = OPERATION_TYPES.get(operation.kind)
+        if isinstance(kind, BackgroundOperation) and kind.deletes_messages:
+            queryset.filter(pk=operation.pk).update(
+                state=State.FAILED,
+                error=_(
+                    "This operation's recorded progress is out of date, so continuing could delete newer "
+                    "messages. Check the queues, and start it again if necessary."
+                ),
+                result=kind.partial_result(operation.cursor),
+                control_request="",
+                lease="",
+                finished=timezone.now(),
+                changed=timezone.now(),
+            )
 
 
 def cancel(operation: Operation) -> None:
@@ -139,6 +173,7 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
     kind = OPERATION_TYPES.get(operation.kind)
     if isinstance(kind, BackgroundOperation):
         kind.check_resume(kind.load(operation.params))
+    _fail_idle_deletion(operation.pk)
     queryset = Operation.objects.filter(pk=operation.pk)
     if not queryset.filter(state=State.PAUSED).update(
         state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()
@@ -152,6 +187,7 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
 
 def set_rate(operation: Operation, rate: int | None) -> None:
     """Limit the operation to ``rate`` units per second from its next step. None removes the limit."""
+    _fail_idle_deletion(operation.pk)
     Operation.objects.filter(pk=operation.pk).update(rate=rate, changed=timezone.now())
 
 
@@ -197,6 +233,7 @@ def _request_action(queryset: Any, control_request: str) -> None:
 
 
 def _claim(pk: int) -> Operation | None:
+    _fail_idle_deletion(pk)
     now = timezone.now()
     queryset = _runnable_operations().filter(pk=pk)
     token = leases.acquire(queryset, LEASE_DURATION, state=State.RUNNING, changed=now)

@@ -79,7 +79,9 @@ class Command(BaseCommand):
         run_and_report(self, operation, False)
         self.stdout.write(f"The console's database is in backup {operation.params['name']} in {Store().url}.")
         console_backups = cluster.backups.filter(
-            operation__params__console_only=True, completed__isnull=False
+            operation__params__console_only=True,
+            completed__isnull=False,
+            cluster_uid=Backup.objects.get(operation=operation).cluster_uid,
         )
         for backup in console_backups.order_by("-created")[MAX_CONSOLE_BACKUPS:]:
             try:

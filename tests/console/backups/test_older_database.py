@@ -1,4 +1,4 @@
-"""A restored database lists a backup as in progress, although the store has its manifest."""
+"""A restored database is older than the backups in the store, and can belong to a lost cluster."""
 
 from __future__ import annotations
 
@@ -75,3 +75,17 @@ def test_a_canceled_backup_without_a_manifest_is_pruned(
     worker.cancel(operation)
     deletion.prune(BackupSchedule.objects.create(cluster=row))
     assert (read_store(settings), row.backups.count()) == ({}, 0)
+
+
+def test_backups_of_a_new_cluster_do_not_displace_those_of_the_lost_one(
+    row: Cluster, content: FakeContent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def back_up_twice() -> Backup:
+        run_to_success(schedule.start(row, scheduled=True, dispatch=False))
+        return run_to_success(schedule.start(row, scheduled=True, dispatch=False)).backup
+
+    of_lost_cluster = back_up_twice()
+    monkeypatch.setattr(content, "definitions", lambda: ("beef", {}))
+    of_new_cluster = back_up_twice()
+    deletion.prune(BackupSchedule.objects.create(cluster=row, keep_last=1))
+    assert list(row.backups.all()) == [of_new_cluster, of_lost_cluster]
