@@ -92,13 +92,14 @@ def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_
     first.wait_for_log(READY)
     first.exec("rabbitmqadmin", "declare", "queue", "name=orders")
     second, _ = (start_listed(podman, image, name, ["first"]) for name in ("second", "third"))
-    until_ready(
-        lambda: (
-            second.exec("rabbitmq-queues", "quorum_status", "orders", check=False).stdout.count("follower")
-            == 2
-        ),
-        "the queue has three voting replicas",
-    )
+
+    def has_three_voters() -> bool:
+        status = second.exec("rabbitmq-queues", "quorum_status", "orders", check=False).stdout
+        # Until the leader's first report, a node lists every running replica as a follower.
+        return "leader" in status and status.count("follower") == 2
+
+    until_ready(has_three_voters, "the queue has three voting replicas")
+    first.exec("rabbitmq-upgrade", "await_online_quorum_plus_one")  # The metadata needs them too.
     first.remove()
     first = start_listed(podman, image, "first", ["first"])
     # If no member contacts it in time, it starts alone, and a member then makes it join.
