@@ -24,8 +24,16 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
-REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780, 132079073)
+REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780, 132079073, 247715460)
 """Every seed that has failed. Never remove one."""
+EXPECTED_FAILURES = {
+    247715460: pytest.mark.xfail(
+        strict=True,
+        raises=AssertionError,
+        reason="One basic.get shows both dead-letter-delivery-count and quorum-consumer-count. "
+        "The fuzzer accepts only one deliberate difference in a step.",
+    )
+}
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +57,9 @@ def test_both_brokers_agree(runner: Runner, seed: int) -> None:
     assert mismatch is None, f"the shrunk program is:\n{mismatch}"
 
 
-@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=EXPECTED_FAILURES.get(seed, ())) for seed in REGRESSION_SEEDS]
+)
 def test_regression_seed_passes(runner: Runner, seed: int) -> None:
     test_both_brokers_agree(runner, seed)
 
