@@ -1,3 +1,4 @@
+import sys
 from collections.abc import Sequence
 
 import pytest
@@ -288,6 +289,17 @@ def test_client_cancel_stops_deliveries_and_keeps_unacked_ones() -> None:
     client.exchange(m.BasicAck(1))
     assert client.broker.settled() == [("t", 1, UNSENT), ("t", 0, ACK)]
     assert client.exchange(m.BasicConsume("q", "t")) == [m.BasicConsumeOk("t")]
+
+
+def test_a_suspended_connection_returns_deliveries_without_holding_their_content() -> None:
+    client, (consumer,) = client_with_consumers(no_ack=True)
+    client.connection.suspend_deliveries()
+    body = bytes(1 << 20)
+    references = sys.getrefcount(body)
+    consumer.deliver([(*delivery(3)[:4], body)])
+    assert (sys.getrefcount(body), client.output()) == (references, b"")
+    client.connection.on_socket_closed()
+    assert client.broker.settled() == [("t", 3, UNSENT)]
 
 
 def test_canceling_an_unknown_consumer_succeeds() -> None:

@@ -593,6 +593,9 @@ class Channel:
             return
         if self.consumers.get(consumer.tag) is not consumer:
             consumer.return_unsent([delivery[0] for delivery in batch])
+        elif not self.connection.can_deliver:
+            # These are only returned to the queue. Their content is charged to no owner, so it must not stay.
+            consumer.buffered.extend((delivery[0], delivery[1], b"", b"", b"") for delivery in batch)
         elif not consumer.is_active:
             consumer.buffered.extend(batch)
         else:
