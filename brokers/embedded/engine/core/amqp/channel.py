@@ -347,7 +347,8 @@ class Channel:
         holders = dict.fromkeys(self.consumers.values())
         holders.update(dict.fromkeys(consumer for consumer, _ in self.unacked.values()))
         self.unacked.clear()
-        self._return_unsent()
+        for consumer in self.consumers.values():
+            consumer.return_buffered()
         events = self.connection.broker.events
         started = [consumer for consumer in self.consumers.values() if consumer.has_started]
         for consumer in started:
@@ -534,12 +535,6 @@ class Channel:
             if consumer.buffered:
                 positions.setdefault(consumer, []).extend(delivery[0] for delivery in consumer.buffered)
         return positions
-
-    def _return_unsent(self) -> None:
-        """Requeue the buffered deliveries that were never sent to the client."""
-        for consumer in self.consumers.values():
-            if consumer.buffered:
-                consumer.return_unsent([delivery[0] for delivery in consumer.buffered])
 
     def add_consumer(self, consumer: Consumer) -> None:
         self.consumers[consumer.tag] = consumer

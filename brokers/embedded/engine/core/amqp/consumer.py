@@ -72,7 +72,7 @@ class Consumer:
         self.needs_delivery_check = True
         """True if each delivery is checked first: the consumer is inactive or a global prefetch applies."""
         self.buffered: list[Delivery] = []
-        """Deliveries that arrived before ``consume-ok`` was sent."""
+        """Deliveries that arrived before ``consume-ok`` was sent, or (without content) after a suspension."""
         self._template = (-1, -1, -1, b"", b"", b"")
         """The route, header and body lengths of the last message, and the cached framing bytes for them."""
 
@@ -161,3 +161,9 @@ class Consumer:
     def return_unsent(self, positions: Sequence[int]) -> None:
         """Return deliveries that never reached the client to the queue."""
         self.queue.settle(self, positions, Outcome.UNSENT)
+
+    def return_buffered(self) -> None:
+        """Return the buffered deliveries to the queue. Call this before the queue forgets the consumer."""
+        if self.buffered:
+            buffered, self.buffered = self.buffered, []
+            self.return_unsent([delivery[0] for delivery in buffered])

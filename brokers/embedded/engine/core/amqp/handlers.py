@@ -221,6 +221,7 @@ def _consume(channel: Channel, method: m.BasicConsume) -> None:
 def _cancel(channel: Channel, method: m.BasicCancel) -> None:
     consumer = channel.consumers.get(method.consumer_tag)
     if consumer is not None:
+        consumer.return_buffered()
         channel.connection.broker.subscriptions.cancel(consumer)
         channel.remove_consumer(consumer)
     if method.nowait:
