@@ -24,16 +24,27 @@ SEEDS = [
     pytest.param(FIRST_SEED + index, marks=() if index < 2 else pytest.mark.extended)
     for index in range(SEED_COUNT)
 ]
-REGRESSION_SEEDS = (61439554, 61439561, 61439570, 124280769, 124280771, 124280780, 132079073, 247715460)
+REGRESSION_SEEDS = (
+    61439554,
+    61439561,
+    61439570,
+    124280769,
+    124280771,
+    124280780,
+    132079073,
+    247715460,
+    272599532,
+)
 """Every seed that has failed. Never remove one."""
-EXPECTED_FAILURES = {
-    247715460: pytest.mark.xfail(
+EXPECTED_FAILURES = dict.fromkeys(
+    (247715460, 272599532),
+    pytest.mark.xfail(
         strict=True,
         raises=AssertionError,
         reason="One basic.get shows both dead-letter-delivery-count and quorum-consumer-count. "
         "The fuzzer accepts only one deliberate difference in a step.",
-    )
-}
+    ),
+)
 
 
 @pytest.fixture(scope="module")
