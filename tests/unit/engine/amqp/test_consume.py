@@ -310,6 +310,14 @@ def test_a_cancel_on_a_suspended_connection_returns_the_buffered_deliveries() ->
     assert client.broker.settled() == [("t", 3, UNSENT)]
 
 
+def test_a_revoked_consumer_of_a_suspended_connection_returns_the_buffered_deliveries() -> None:
+    client, (consumer,) = client_with_consumers()
+    client.connection.suspend_deliveries()
+    consumer.deliver([delivery(3)])
+    consumer.on_revoked()
+    assert client.broker.settled() == [("t", 3, UNSENT)]
+
+
 def test_canceling_an_unknown_consumer_succeeds() -> None:
     client = open_client()
     assert client.exchange(m.BasicCancel("nobody")) == [m.BasicCancelOk("nobody")]

@@ -511,6 +511,7 @@ class Channel:
         that it has exclusive access.
         """
         if self.connection.has_capability("consumer_cancel_notify"):
+            consumer.return_buffered()
             self.cancelled_by_broker(consumer)
         else:
             self.fail(exclusive_use(consumer.queue.name, self.connection.vhost))

@@ -163,7 +163,7 @@ class Consumer:
         self.queue.settle(self, positions, Outcome.UNSENT)
 
     def return_buffered(self) -> None:
-        """Return the buffered deliveries to the queue. Call this before the queue forgets the consumer."""
+        """Return the buffered deliveries to the queue. Call this before the channel forgets the consumer."""
         if self.buffered:
             buffered, self.buffered = self.buffered, []
             self.return_unsent([delivery[0] for delivery in buffered])
