@@ -31,6 +31,8 @@ HTTP_PORTS: Final = {"https": 443, "http": 80}
 """Default ports by URL scheme."""
 AMQP_PORTS: Final = {"amqps": 5671, "amqp": 5672}
 NAT64_NETWORKS: Final = (ip_network("64:ff9b::/96"), ip_network("64:ff9b:1::/48"))
+INTERNAL_NETWORKS: Final = (ip_network("fec0::/10"), ip_network("168.63.129.16/32"))
+"""IPv6 site-local addresses and Azure's host services, which ``ipaddress`` reports as global."""
 _HOST: Final = re.compile(r"[A-Za-z0-9._\-]+|\[[0-9A-Fa-f:.]+\]|[0-9A-Fa-f:.]+")
 
 Address = IPv4Address | IPv6Address
@@ -123,6 +125,8 @@ def _embedded_ipv4(address: Address) -> Address:
 def _is_public(address: Address) -> bool:
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         return True  # the embedded IPv4 address is checked separately
+    if any(address in network for network in INTERNAL_NETWORKS):
+        return False
     return address.is_global and not (
         address.is_multicast or address.is_reserved or address.is_unspecified or address.is_link_local
     )
