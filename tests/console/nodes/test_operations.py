@@ -223,6 +223,14 @@ def test_node_is_removed_after_its_replicas_have_moved(
     assert all({r.node for r in q.replicas} == {"node1", "node2", "node4"} for q in fake.queues.values())
 
 
+def test_a_removal_reports_replicas_that_no_node_could_take(row: Cluster, fake: FakeCluster) -> None:
+    kind = OPERATION_TYPES["remove-node"]
+    assert isinstance(kind, BackgroundOperation)
+    *_, last = kind.steps(fake, Job(1, plan("remove-node", row, node="node3").params))
+    assert all(len(q.replicas) == 2 for q in fake.queues.values())
+    assert "3 queues lost a replica" in kind.summary({"node": "node3", **last.cursor})
+
+
 def test_consolidation_leaves_one_node_per_machine(
     row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

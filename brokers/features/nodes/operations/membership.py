@@ -428,6 +428,13 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
         return {"moved": cursor.get("moved", 0), "shrunk": cursor.get("shrunk", 0)}
 
     def summary(self, result: Mapping[str, Any]) -> str:
+        if result["shrunk"]:
+            return format_plural(
+                "Removed %(node)s. %(count)s queue lost a replica. Add a node, and then spread the replicas.",
+                "Removed %(node)s. %(count)s queues lost a replica. Add a node, and then spread the replicas.",
+                result["shrunk"],
+                node=result["node"],
+            )
         return format_plural(
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queue.",
             "Removed %(node)s from the cluster and moved the replicas of %(count)s queues.",
