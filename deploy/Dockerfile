@@ -14,7 +14,7 @@ RUN --mount=type=secret,id=ca-bundle \
     && pip install --quiet --no-cache-dir --no-compile --require-hashes -r compile.lock
 # Only the engine and the modules that it imports, so that other changes reuse the compiled layer.
 COPY compile_engine.py .
-COPY brokers/__init__.py brokers/allocator.py brokers/content_encoding.py brokers/hardware.py brokers/tls.py brokers/
+COPY brokers/__init__.py brokers/allocator.py brokers/content_encoding.py brokers/directories.py brokers/hardware.py brokers/tls.py brokers/
 COPY brokers/environment brokers/environment
 COPY brokers/patterns brokers/patterns
 COPY brokers/embedded/__init__.py brokers/embedded/

@@ -18,6 +18,7 @@ from django.conf import settings
 from brokers.backup_storage import remote
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backup_storage.remote import RemoteFileSystem
+from brokers.directories import create_directory, sync_directory
 from brokers.text.translatable import gettext as _
 
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,79}")
@@ -86,7 +87,7 @@ class Store:
             ) from error
 
     def _create_folders(self, name: str, file: str) -> None:
-        Path(self._path(name, file)).parent.mkdir(parents=True, exist_ok=True)
+        create_directory(Path(self._path(name, file)).parent, 0o777, _sync_folder)
 
     def read(self, name: str, file: str, max_bytes: int) -> bytes:
         """Read a backup file. Raises BackupError if it is larger than ``max_bytes``."""
@@ -169,14 +170,11 @@ def storage_error(message: str, error: OSError) -> BackupError:
 
 
 def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_directory(folder)
     except OSError as error:
         if error.errno != errno.EINVAL:  # some network file systems cannot sync a folder
             raise
-    finally:
-        os.close(descriptor)
 
 
 def _open_private(path: str, flags: int) -> int:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from brokers.directories import create_directory
 from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.embedded.engine.node.resource_limits import available_memory
@@ -174,7 +175,7 @@ def _warn(text: str) -> None:
 
 
 def _prepare_home(home: Path) -> None:
-    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(home)
     if os.geteuid() != 0:
         # Only the owner can close the directory to others, which the supervisor requires.
         home.chmod(home.stat().st_mode)

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from brokers.directories import create_directory
+
 VOLUME: Final = Path("/var/lib/rabbitmq")
 DEFAULT_HOME: Final = VOLUME / "mqconsole"
 MNESIA_DIR: Final = VOLUME / "mnesia"
@@ -47,7 +49,7 @@ def change_owner(home: Path, uid: int, gid: int) -> None:
         return
     if not home.exists() and home.parent == VOLUME and VOLUME.stat().st_uid == uid:
         return  # The user can create it, so root does not need CAP_CHOWN.
-    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(home)
 
     def give(path: Path | str, directory: int | None = None) -> None:
         if os.lstat(path, dir_fd=directory).st_uid != uid:

@@ -13,7 +13,7 @@ from mqconsole.paths import SOURCE_ROOT
 # The patterns are relative to the repository, and "*" also matches "/".
 ENGINE: Final = (
     *("brokers/embedded/engine/*", "brokers/environment/*", "brokers/patterns/*"),
-    *("brokers/allocator.py", "brokers/content_encoding.py", "brokers/hardware.py"),
+    *("brokers/allocator.py", "brokers/content_encoding.py", "brokers/directories.py", "brokers/hardware.py"),
 )
 BROKER: Final = (*ENGINE, "brokers/embedded/*")
 PRODUCT: Final = ("brokers/*", "monitoring/*", "mqconsole/*", "templates/*", "manage.py")

@@ -145,10 +145,9 @@ class ArchiveStore(Store):
 
     def _create_folders(self, name: str, file: str) -> None:
         # Only the identity file creates the archive's folder. No other write succeeds on an empty mount point.
-        if file == IDENTITY_FILE:
-            super()._create_folders(name, file)
-        for folder in reversed(Path(file).parents[:-1]):
-            (self._folder(name) / folder).mkdir(exist_ok=True)
+        if file != IDENTITY_FILE:
+            os.stat(self._folder(name))
+        super()._create_folders(name, file)
 
     def exists(self, name: str, file: str) -> bool:
         try:

@@ -21,6 +21,7 @@ from typing import Annotated, Any, NotRequired, Self, TypedDict
 
 import msgspec
 
+from brokers.directories import create_directory
 from brokers.embedded.engine import hosts, machine_keys
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.embedded.engine.credentials import Credential, Keyring, Rotation
@@ -599,7 +600,7 @@ def _write_cluster_file(home: Path, content: ClusterFile) -> None:
 
 def _cluster_file_lock(home: Path) -> AbstractContextManager[None]:
     """Return the lock for one update of cluster.json. Unlike ``_members_lock``, it is never held for long."""
-    (home / "cluster").mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(home / "cluster")
     return locked(home / "cluster" / "cluster.lock")
 
 

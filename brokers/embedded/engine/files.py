@@ -12,10 +12,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+from brokers.directories import create_directory, sync_directory
+
 
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replace ``path`` with ``data`` atomically. The new content is durable when this returns."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(path.parent)
     with _replacing(path, mode) as file:
         file.write(data)
 
@@ -56,27 +58,19 @@ def _replacing(path: Path, mode: int) -> Iterator[BinaryIO]:
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
-    _sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
 def remove_durably(path: Path) -> None:
     """Delete ``path`` so that it cannot reappear after a power failure."""
     path.unlink()
-    _sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
 def rename_durably(path: Path, target: Path) -> None:
     """Rename ``path`` within its file system, so that a power failure cannot undo it."""
     path.rename(target)
-    _sync_directory(target.parent)
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(target.parent)
 
 
 @contextmanager

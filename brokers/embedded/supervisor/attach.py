@@ -12,6 +12,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+from brokers.directories import create_directory
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import (
     DEFAULT_AMQP_PORT,
@@ -142,7 +143,7 @@ class Attachment:
             path: encode_cluster_file(cluster_file),
         }
         try:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory(path.parent)
             with locked(path.with_name("members.lock")):
                 for file, text in contents.items():
                     content = f"{text}\n".encode()

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from brokers.directories import create_directory
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
@@ -61,7 +62,7 @@ def start_in_background(
         asyncio.run(terminate_orphaned_nodes(config))
         check_ports(broker_ports(config))
         log = log_dir(config.home) / "keeper.log"
-        log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_directory(log.parent)
         with log.open("wb") as output:
             keeper = subprocess.Popen(
                 python_command(

@@ -10,6 +10,7 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
+from brokers.directories import create_directory
 from brokers.embedded.engine import json_log
 from brokers.embedded.engine.log_files import MAX_ROTATED_FILES, SUPERVISOR_PREFIX
 from brokers.environment import env
@@ -35,7 +36,7 @@ class LogFile:
         self._max_bytes = max_bytes
         self._partial = b""
         self._dropped_lines = 0
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_directory(path.parent)
         self._open()
 
     def feed(self, data: bytes) -> None:

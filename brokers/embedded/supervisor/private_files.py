@@ -10,6 +10,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from brokers.directories import create_directory
 from brokers.embedded.engine.files import write_atomically
 from brokers.environment import env
 
@@ -26,7 +27,7 @@ def make_home_private(home: Path, *, is_recursive: bool = False) -> None:
     ``MQ_STATIC_ROOT`` stays readable for a web server. Raises OSError if ``home`` cannot be used.
     """
     os.umask(_GROUP_AND_OTHERS)
-    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(home)
     home = home.resolve()
     if home == home.parent or home.stat().st_mode & stat.S_ISVTX:
         raise OSError(errno.EPERM, "the directory is shared with other users", str(home))

@@ -11,6 +11,7 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 from typing import NamedTuple
 
+from brokers.directories import create_directory
 from brokers.embedded.engine.core.raft.records import Entry, GroupImage, Record, Snapshot
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.batch import Item, control_record, item_size
@@ -105,7 +106,7 @@ class Log:
             OSError: If the directory cannot be read or written.
         """
         disk = disk or Disk()
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_directory(folder)
         settings = settings.fit_to_disk(folder)
         lock = _lock_folder(folder)
         try:
