@@ -16,15 +16,18 @@ def sync_directory(path: Path) -> None:
         os.close(directory)
 
 
-def create_directory(path: Path, mode: int = 0o700, sync: Callable[[Path], None] = sync_directory) -> None:
-    """Create ``path`` and its parents if they are missing, so that a power failure cannot remove them.
+def create_directory(
+    path: Path, mode: int = 0o700, sync: Callable[[Path], None] = sync_directory, *, parents: bool = True
+) -> None:
+    """Create ``path`` if it is missing, so that a power failure cannot remove it.
 
     Syncing a directory does not make its own name durable, so ``sync`` is called with the parent of each new one.
-    As with ``Path.mkdir``, ``mode`` does not apply to the parents.
+    As with ``Path.mkdir``, ``parents`` creates missing parents, to which ``mode`` does not apply.
     """
     if path.is_dir():
         return
-    if not path.parent.exists():
+    if parents and not path.parent.exists():
         create_directory(path.parent, 0o777, sync)
     path.mkdir(mode=mode, exist_ok=True)
-    sync(path.parent)
+    if os.access(path.parent, os.R_OK):  # A directory that is only writable cannot be opened for a sync.
+        sync(path.parent)

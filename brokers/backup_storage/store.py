@@ -80,14 +80,14 @@ class Store:
                 with suppress(OSError):
                     partial.unlink()  # It would occupy the last free space of a full disk.
                 raise
-            _sync_folder(target.parent)
+            sync_folder(target.parent)
         except OSError as error:
             raise storage_error(
                 _("cannot write %(file)s of backup %(name)s") % {"file": file, "name": name}, error
             ) from error
 
     def _create_folders(self, name: str, file: str) -> None:
-        create_directory(Path(self._path(name, file)).parent, 0o777, _sync_folder)
+        create_directory(Path(self._path(name, file)).parent, 0o777, sync_folder)
 
     def read(self, name: str, file: str, max_bytes: int) -> bytes:
         """Read a backup file. Raises BackupError if it is larger than ``max_bytes``."""
@@ -169,7 +169,8 @@ def storage_error(message: str, error: OSError) -> BackupError:
     return error_class(f"{message}: {error}")
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Make the names in a local folder durable, if its file system supports that."""
     try:
         sync_directory(folder)
     except OSError as error:

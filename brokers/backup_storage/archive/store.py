@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import ClassVar, Final, NamedTuple
 
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
-from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error
+from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error, sync_folder
+from brokers.directories import create_directory
 from brokers.text.translatable import gettext as _
 
 HEAD_FILE: Final = "head.json"
@@ -145,9 +146,10 @@ class ArchiveStore(Store):
 
     def _create_folders(self, name: str, file: str) -> None:
         # Only the identity file creates the archive's folder. No other write succeeds on an empty mount point.
-        if file != IDENTITY_FILE:
-            os.stat(self._folder(name))
-        super()._create_folders(name, file)
+        if file == IDENTITY_FILE:
+            super()._create_folders(name, file)
+        for folder in reversed(Path(file).parents[:-1]):
+            create_directory(self._folder(name) / folder, 0o777, sync_folder, parents=False)
 
     def exists(self, name: str, file: str) -> bool:
         try:
