@@ -241,6 +241,10 @@ def isolated_podman(image_store: Path) -> Iterator[Podman]:
         cleanup.callback(execute, ["ip", "netns", "delete", namespace])
         cleanup.callback(_kill_processes, namespace)
         execute(["ip", "-netns", namespace, "link", "set", "lo", "up"])
+        # Netavark 1.4 lets a bridge take the lowest MAC address of its ports. Unless the bridge announces a change,
+        # containers cannot reach its DNS server until their ARP entries expire, which takes about 30 s.
+        announce = "echo 1 > /proc/sys/net/ipv4/conf/all/arp_notify"
+        execute(["nsenter", f"--net=/run/netns/{namespace}", "sh", "-c", announce])
         (directory / "netavark").write_text(NETAVARK_WRAPPER)
         (directory / "netavark").chmod(0o755)
         podman = Podman(directory, namespace, [f"--storage-opt=overlay.imagestore={image_store}"])
