@@ -37,7 +37,7 @@ MODULES: Final = {
     "node": "clocks scheduler",
     "node/cluster": "applier peer_dispatcher peers replication sync_waiter",
     "node/listeners": "counters publish_router",
-    "node/queues": "manager replicas targets",
+    "node/queues": "leaders manager registry replicas targets",
     "storage": "batch catalog copies errors format groups log reading sync_marker table writer",
 }
 """The compiled modules by package."""

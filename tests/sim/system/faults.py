@@ -199,7 +199,7 @@ class FaultInjector:
 
         async def fence(node: Node) -> None:
             if info := node.service.metadata.state.vhosts["/"].queues.get(queue):
-                node.queues.fence(info.group, RuntimeError("simulated fault"))
+                node.queues.leaders.fence(info.group, RuntimeError("simulated fault"))
 
         for name in names:
             await world.run_on(name, fence(world.nodes[name]))

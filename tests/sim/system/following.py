@@ -28,7 +28,7 @@ def find_leaders(world: World) -> dict[str, str]:
     return {
         node.metadata.state.by_group[replica.group].name: name
         for name, node in world.nodes.items()
-        for replica, _ in node.queues.local_leaders()
+        for replica, _ in node.queues.leaders.all()
     }
 
 

@@ -99,9 +99,9 @@ def new_leader_releases_the_groups_of_unacked_messages() -> None:
 
 @bug
 def leader_uses_outdated_settings() -> None:
-    from brokers.embedded.engine.node.queues.manager import Queues
+    from brokers.embedded.engine.node.queues.registry import QueueRegistry
 
-    patch_attributes(Queues, {"has_outdated_settings": lambda queues, group: False})
+    patch_attributes(QueueRegistry, {"has_outdated_settings": lambda queues, group: False})
 
 
 @bug

@@ -43,10 +43,8 @@ async def run(world: World, scenario: str) -> None:
     await (await connect("node1")).declare("orders", {})
     await change("node1", commands.SetPolicy("/", Policy("limit", ".*", definition={"max-length": 5})))
     snapshots.METADATA_SNAPSHOT_ENTRIES = 1 << 30
-    (leader,) = (name for name, node in world.nodes.items() if any(node.queues.local_leaders()))
-    assert all(
-        queue.limits.settings.max_length == 5 for _, queue in world.nodes[leader].queues.local_leaders()
-    )
+    (leader,) = (name for name, node in world.nodes.items() if any(node.queues.leaders.all()))
+    assert all(queue.limits.settings.max_length == 5 for _, queue in world.nodes[leader].queues.leaders.all())
     other = next(name for name in world.names if name != leader)
     node, withheld = world.nodes[leader], list[Callable[[], None]]()
 

@@ -151,7 +151,7 @@ class NodeApi(ManagementApi):
             self._transferring.remove(info.group)
             if queue.replica.leader is queue.leader:
                 queue.leader.publishes.release()
-                self._queues.schedule_leader(queue.replica)
+                self._queues.leaders.schedule(queue.replica)
 
     async def _transfer(self, command: api.TransferLeadership, queue: LeaderQueue) -> api.Transferred:
         info, target = queue.info, command.target
@@ -192,7 +192,7 @@ class NodeApi(ManagementApi):
         try:
             self._replication.multi.transfer(info.group, best.node)
             if command.if_empty:
-                self._queues.suspend(queue.replica)  # It must accept nothing more.
+                self._queues.leaders.suspend(queue.replica)  # It must accept nothing more.
             self._scheduler.wake()
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                 leader, term = await elected
@@ -239,7 +239,7 @@ class NodeApi(ManagementApi):
             while replica.leader is leader and self._scheduler.now() < deadline:
                 if condition():
                     return
-                self._queues.schedule_leader(replica)
+                self._queues.leaders.schedule(replica)
                 await asyncio.sleep(EMPTYING_POLL_INTERVAL_S)
             raise conflict(
                 f"queue {info.name!r} did not become empty, so a transfer could affect its clients"

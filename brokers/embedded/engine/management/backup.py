@@ -111,7 +111,7 @@ class BackupApi(ManagementApi):
                     replica, leader = self._writable_leader(info)
                     if leader is not submitted_to and leader.offer_batch(batch):
                         submitted_to = leader
-                        self._queues.schedule_leader(replica)
+                        self._queues.leaders.schedule(replica)
                     await asyncio.sleep(POLL_INTERVAL_S)
         except TimeoutError:
             if submitted_to is not None:

@@ -398,7 +398,7 @@ class ClientsApi(ManagementApi):
     async def do_active_consumers_here(self, command: api.ActiveConsumersHere) -> list[api.ActiveConsumer]:
         return [
             (replica.group, *active.key)
-            for replica, leader in self._queues.local_leaders()
+            for replica, leader in self._queues.leaders.all()
             if leader.dispatcher.consumers.is_single_active
             and (active := leader.dispatcher.consumers.active) is not None
         ]

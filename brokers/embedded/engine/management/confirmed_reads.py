@@ -63,7 +63,7 @@ class ConfirmedReadsApi(ManagementApi):
                 # An entry that was proposed and committed during this call proves the leadership at its start,
                 # even if another heartbeat was late since then (Raft paper, section 8).
                 has_committed = replica.state.applied > last_indexes.get(replica.group, math.inf)
-                if has_committed or self._queues.confirm_leadership(replica):
+                if has_committed or self._queues.leaders.confirm_leadership(replica):
                     yield replica, info
                     continue
                 unconfirmed.append((replica, leader))

@@ -77,7 +77,7 @@ class DeadLetterSummaryApi(ManagementApi):
         queue_keys: list[tuple[str, str]] = []
         reads = 0
         by_group = self._state.by_group
-        for replica, _ in self._queues.local_leaders():
+        for replica, _ in self._queues.leaders.all():
             info = by_group.get(replica.group)
             state = replica.state
             first, end = state.settled.next_gap(state.settled.floor, state.next_position)

@@ -214,7 +214,7 @@ class LogSource(ConfirmedReadsApi):
                 ends.append(None)
                 continue
             # A deposed leader lacks the messages that its successor has confirmed.
-            if not self._queues.confirm_leadership(self._readable_replica(info.group)):
+            if not self._queues.leaders.confirm_leadership(self._readable_replica(info.group)):
                 raise conflict(
                     coded_text(TextCode.NO_LONGER_LEADER, node=self._local.me.name, name=repr(info.name))
                 )

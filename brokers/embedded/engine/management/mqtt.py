@@ -208,7 +208,7 @@ class MqttApi(ManagementApi):
         if index.find_latest(key) != position:
             raise not_found(f"the retained message at position {position} has been replaced or deleted")
         index.discard(key, position + 1)
-        self._queues.schedule_leader(queue.replica)
+        self._queues.leaders.schedule(queue.replica)
         while position not in queue.replica.state.settled:
             await asyncio.sleep(POLL_INTERVAL_S / 4)
             check_leader(queue.replica, queue.leader)
@@ -310,7 +310,7 @@ class MqttApi(ManagementApi):
             subject = "retained messages" if is_last_value else "MQTT sessions"
             raise conflict(f"queue {queue.info.name!r} serves no {subject} on this site")
         end = leader.state.next_position + leader.publishes.uncommitted_count * is_last_value
-        while not self._queues.confirm_leadership(queue.replica) or (
+        while not self._queues.leaders.confirm_leadership(queue.replica) or (
             index.cursor < end and (index.is_behind or leader.publishes.uncommitted_count)
         ):
             await asyncio.sleep(POLL_INTERVAL_S / 4)
@@ -349,7 +349,7 @@ class MqttApi(ManagementApi):
         expires_at = messages.from_header(header, now := self._clock.now()).expires_at
         if expires_at is not None and expires_at <= now:
             index.discard(key, position + 1)
-            self._queues.schedule_leader(queue.replica)
+            self._queues.leaders.schedule(queue.replica)
             return None
         return (position, route, header, body) if body else None
 

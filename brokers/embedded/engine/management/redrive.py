@@ -172,7 +172,7 @@ class RedriveApi(ManagementApi):
         finally:
             if replica.leader is leader:
                 leader.dispatcher.detach(key)
-                self._queues.schedule_leader(replica)
+                self._queues.leaders.schedule(replica)
         return {
             "next": next_position,
             "done": len(done),
@@ -215,7 +215,7 @@ class RedriveApi(ManagementApi):
         for message in messages:
             await pacer.pace()
             check_leader(replica, batch.leader)
-            while not self._queues.can_route():
+            while not self._queues.leaders.can_route():
                 await asyncio.sleep(POLL_INTERVAL_S)
                 check_leader(replica, batch.leader)
             if options.edit is not None:
@@ -311,7 +311,7 @@ class RedriveApi(ManagementApi):
         leader.limits.pending_removals.append(
             (SettleOutcome.PURGE if is_discard else SettleOutcome.ACK, settled)
         )
-        self._queues.schedule_leader(replica)
+        self._queues.leaders.schedule(replica)
         last = settled[-1][1] - 1
         while last not in replica.state.settled:
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -290,7 +290,7 @@ class ReplayJob(Component):
         due = started_at + sent / self._rate if self._rate else started_at
         while not self._should_stop:
             self.waiting = self._broker.flow.get_reason(self._destination.vhost)
-            if self.waiting or not self._queues.can_route():
+            if self.waiting or not self._queues.leaders.can_route():
                 await asyncio.sleep(POLL_INTERVAL_S)
             elif (ahead := due - self._scheduler.now()) > 0:
                 await asyncio.sleep(min(ahead, POLL_INTERVAL_S))

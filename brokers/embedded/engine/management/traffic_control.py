@@ -83,7 +83,7 @@ class TrafficControlApi(ManagementApi):
         """Wait until the gate's latest change is committed, after which every later leader honors it."""
         info, replica, leader = queue
         revision, deadline = leader.gate.revision, self._scheduler.now() + COMMIT_TIMEOUT_S
-        self._queues.schedule_leader(replica)
+        self._queues.leaders.schedule(replica)
         while leader.gate.committed_revision < revision:
             if replica.leader is not leader or self._scheduler.now() >= deadline:
                 raise outcome_unknown(

@@ -52,13 +52,13 @@ class MaintenanceAssembly:
         dead_letters = DeadLettering(
             metadata,
             queues.proxy,
-            lambda leader: queues.schedule_group(leader.group),
+            lambda leader: queues.leaders.schedule_group(leader.group),
             queues.fences.guard,
             queues.exchange_taps,
             queues.clock,
         )
         lifecycle = QueueLifecycle(cluster, messaging, store, self.delays, dead_letters, memberships)
-        queues.observer = lifecycle
+        queues.leaders.observer = lifecycle
         self.applier = Applier(cluster, messaging, service, snapshots, memberships, machines, lifecycle)
         self.startup = Startup(
             cluster, service, queues, store, snapshots, memberships, machines, lifecycle, access

@@ -106,7 +106,7 @@ class Shares:
         """Each peer's latest report, which is valid for as long as the peer connection on which it arrived."""
         self._settled_bytes: int | None = None
         """``memory.used`` at the last update, or None if publishes or deliveries were in progress."""
-        queues.on_growth = self.update
+        queues.leaders.on_growth = self.update
         cluster.scheduler.on_tick(Phase.BACKPRESSURE, self._tick)
 
     # -- capacities -----------------------------------------------------------------------------------
@@ -309,7 +309,7 @@ class Shares:
                 limits = replica.leader.limits
                 limits.is_over_share = group in groups
                 limits.should_drop_keys &= limits.is_over_share
-                self._queues.schedule_leader(replica)
+                self._queues.leaders.schedule(replica)
 
     def _measure_queue(self, group: int) -> None:
         replica, info = self._queues.replicas.get(group), self._metadata.state.by_group.get(group)

@@ -92,7 +92,9 @@ class SiteApi(SiteComponent):
         cluster.calls.methods |= self.methods | self._source.methods | queues.methods
         for work in (self.keep_contact, self.follow, self.advance):
             cluster.scheduler.periodic_work.append((work, STEP_PAUSE_S))
-        self._queues.prepare_leader = lambda *queue: prepare_leader(self._guard.site, self._clock.now, *queue)
+        self._queues.leaders.prepare_leader = lambda *queue: prepare_leader(
+            self._guard.site, self._clock.now, *queue
+        )
 
     # -- contact --------------------------------------------------------------------------------------
 

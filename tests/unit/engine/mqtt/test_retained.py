@@ -198,7 +198,7 @@ def test_unavailable_retained_messages_do_not_look_empty(
     monkeypatch.setattr(retained, "UNAVAILABLE_TIMEOUT_S", 0.05)
 
     async def scenario(node: Node, proxy: QueueProxy) -> None:
-        node.queues.fence(proxy.group, ValueError("damaged"))
+        node.queues.leaders.fence(proxy.group, ValueError("damaged"))
         (client := Client(node)).send(CODEC.subscribe(1, ["#"], 1))
         await until(lambda: client.get(Type.DISCONNECT))
         assert not client.get(Type.SUBACK)
@@ -211,7 +211,7 @@ def test_an_unavailable_session_queue_does_not_look_absent(run: Callable[[Scenar
     async def scenario(node: Node, proxy: QueueProxy) -> None:
         await Client(node).subscribe("#")
         info = node.service.metadata.state.queue("/", topics.get_replicated_queue("c"))
-        node.queues.fence(info.group, ValueError("damaged"))
+        node.queues.leaders.fence(info.group, ValueError("damaged"))
         await until(lambda: node.queues.proxy(info).crashed)
         for client in (Client(node) for _ in range(2)):
             await until(partial(client.get, Type.DISCONNECT))
@@ -382,7 +382,7 @@ def test_a_will_is_retried_only_for_the_queue_that_has_rejected_it(
         if cause == "full":
             await limit(node, 0)
         else:
-            node.queues.fence(blocked.group, ValueError("damaged"))
+            node.queues.leaders.fence(blocked.group, ValueError("damaged"))
         for _ in range(3):
             await until(partial(Client(node, will=Will("a", b"offline", 1, 0)).get, Type.CONNACK))
         await until(

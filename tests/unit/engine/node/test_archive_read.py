@@ -21,7 +21,9 @@ def build_source(replicas: dict[int, Any], *, fenced: tuple[int, ...] = (), is_c
     return assemble(
         LogSource,
         queues=SimpleNamespace(
-            replicas=replicas, fences=SimpleNamespace(local=fenced), confirm_leadership=lambda _: is_confirmed
+            replicas=replicas,
+            fences=SimpleNamespace(local=fenced),
+            leaders=SimpleNamespace(confirm_leadership=lambda _: is_confirmed),
         ),
         replication=SimpleNamespace(
             log=SimpleNamespace(read=lambda *_: [build_tombstone(5, 1, 1, 50)]),

@@ -34,7 +34,9 @@ class Source:
             LogSource,
             metadata=SimpleNamespace(state=self.state),
             queues=SimpleNamespace(
-                replicas={5: replica}, fences=SimpleNamespace(local={}), confirm_leadership=lambda _: False
+                replicas={5: replica},
+                fences=SimpleNamespace(local={}),
+                leaders=SimpleNamespace(confirm_leadership=lambda _: False),
             ),
             scheduler=SimpleNamespace(now=lambda: replica.time),
             local=SimpleNamespace(me=SimpleNamespace(name="node1")),

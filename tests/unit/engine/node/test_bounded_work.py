@@ -255,7 +255,7 @@ def test_policies_and_deletions_of_an_overrun_turn_take_effect_later(
         await broker.call("set_policy", name="p", pattern="^q", definition={"max-length": 1})
         await until(lambda: list(map(queues.policies_of, queues.replicas)) == [("p", None)] * 5)
         client.socket.connection_lost(None)
-        await until(lambda: not queues.replicas and not queues._records)
+        await until(lambda: not queues.replicas and not queues.records)
 
     run(scenario)
 
@@ -280,9 +280,7 @@ def test_a_queue_that_is_created_in_an_overrun_turn_waits_for_its_policy(
         for action in deferred:
             action()
         await declaring
-        await until(
-            lambda: [leader.limits.settings.max_length for _, leader in queues.local_leaders()] == [1]
-        )
+        await until(lambda: [leader.limits.settings.max_length for _, leader in queues.leaders.all()] == [1])
 
     run(scenario)
 
@@ -579,7 +577,7 @@ def test_a_closed_connection_gets_no_delivery_while_its_consumers_wait_to_be_rel
             patch.setattr(broker.node.broker.slice, "run", lambda action, vhost: deferred.append(action))
             client.socket.connection.close("test")
         await broker.call("publish", routing_key="q", payload="m")
-        [(_, leader)] = broker.node.queues.local_leaders()
+        [(_, leader)] = broker.node.queues.leaders.all()
         await until(lambda: leader.deliveries.delivered and not broker.node.queues.has_work())
         for release in deferred:
             release()
@@ -921,11 +919,11 @@ def test_leaders_confirm_their_leadership_a_few_at_a_time(run: Run, monkeypatch:
     async def scenario(broker: Broker) -> None:
         client, queues, count = await broker.connect(), broker.node.queues, 40
         await client.call(*(m.QueueDeclare(f"q{number}", durable=True) for number in range(count)))
-        await until(lambda: len(list(queues.local_leaders())) == count)
+        await until(lambda: len(list(queues.leaders.all())) == count)
         monkeypatch.setattr(broker.node.replication, "suspicion_count", lambda: 1000)
-        leaders = list(queues.local_leaders())
+        leaders = list(queues.leaders.all())
         for replica, _ in leaders:
-            assert not queues.confirm_leadership(replica)
+            assert not queues.leaders.confirm_leadership(replica)
         while queues.turn():
             pass
         assert (

@@ -139,7 +139,7 @@ def test_discard_skips_messages_that_are_being_released() -> None:
         leader,
         MagicMock(),
         cast(Any, None),
-        cast(Any, SimpleNamespace(schedule_leader=lambda _: None)),
+        cast(Any, SimpleNamespace(leaders=SimpleNamespace(schedule=lambda _: None))),
         OverBudgetBackoff(),
     )
     releaser._forwarder.sending.add(2)

@@ -115,19 +115,19 @@ def test_each_target_stores_one_copy_in_order_even_after_a_leader_change(
         if obstacle == "full":
             await limit(broker, max_length=0)
         else:
-            queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+            queues.leaders.fence_for_damage(group, "a damaged record", is_replaceable=False)
         send(client, source, BODIES[:5])
         await until(lambda: get_blocked(broker, source) == ("full",))
         send(client, source, BODIES[5:])
         replica = get_replica(broker, source)
         await until(lambda: sum(map(len, replica.state.copies.by_group.values())) == COUNT)
         assert QueueState.load(replica.state.dump()).copies.to_list() == replica.state.copies.to_list()
-        queues.suspend(replica)
+        queues.leaders.suspend(replica)
         await until(lambda: get_blocked(broker, source) == ("full",))
         assert f"wait for queue 'full', which is {obstacle}" in caplog.text
 
         await limit(broker, max_length=COUNT)
-        queues.lift_damage_fence(group)
+        queues.leaders.lift_damage_fence(group)
         await until(lambda: not broker.messages(source))
         assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES
         assert not replica.state.copies.by_group
@@ -190,11 +190,11 @@ def test_a_target_keeps_the_overflow_until_its_own_dead_letters_are_stored(
         await client.call(m.QueueDeclare("overflow", durable=True), m.QueueBind("overflow", "amq.fanout"))
         await limit(broker, max_length=2, overflow="reject-publish-dlx", dead_letter_exchange="amq.fanout")
         group = get_replica(broker, "overflow").group
-        queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+        queues.leaders.fence_for_damage(group, "a damaged record", is_replaceable=False)
         send(client, source, BODIES)
         await until(lambda: get_blocked(broker, "full"))
-        queues.suspend(get_replica(broker, "full"))
-        queues.lift_damage_fence(group)
+        queues.leaders.suspend(get_replica(broker, "full"))
+        queues.leaders.lift_damage_fence(group)
         await until(lambda: broker.messages("overflow") >= COUNT - 2 and broker.messages("full") == 2)
         assert set(read_bodies(broker, "overflow")) == set(BODIES[2:])
 
@@ -279,14 +279,13 @@ def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers
         definition = {"message-ttl": 0, "dead-letter-exchange": "plain"}
         await broker.call("set_policy", name="source", pattern="^plain$", definition=definition)
         fenced, slow = get_replica(broker, "full").group, get_replica(broker, "healthy")
-        queues.fence_for_damage(fenced, "a damaged record", is_replaceable=False)
-        queues.suspend(slow)
-        queues._suspended.remove(slow.group)
+        queues.leaders.fence_for_damage(fenced, "a damaged record", is_replaceable=False)
+        queues.leaders.stop(slow)
         send(client, "plain", BODIES[:1])
         await until(lambda: fenced in queues.proxies and queues.proxies[fenced].publishes.committed_batches)
-        queues.lift_damage_fence(fenced)
+        queues.leaders.lift_damage_fence(fenced)
         await until(lambda: not queues.proxies[fenced].crashed)
-        queues.suspend(slow)
+        queues.leaders.suspend(slow)
         await until(lambda: not broker.messages("plain"))
         assert read_bodies(broker, "healthy") == read_bodies(broker, "full") == BODIES[:1]
 

@@ -40,7 +40,9 @@ def test_replica_is_replaced_when_the_majority_has_a_different_state(
             multi=SimpleNamespace(has=lambda group: True, status=lambda group: status)
         ),
         "metadata": SimpleNamespace(state=SimpleNamespace(by_group={5: "queue"})),
-        "queues": SimpleNamespace(fence=lambda group, error, is_replaceable: fences.append(group)),
+        "queues": SimpleNamespace(
+            leaders=SimpleNamespace(fence=lambda group, error, is_replaceable: fences.append(group))
+        ),
         "directory": SimpleNamespace(queue_name=str, node_name=str),
         "scheduler": SimpleNamespace(wake=lambda: None),
     }

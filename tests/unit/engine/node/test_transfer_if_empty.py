@@ -25,9 +25,9 @@ def test_a_queue_that_a_burst_could_overflow_stays(run: Run, arguments: Table, r
     async def scenario(broker: Broker) -> None:
         client = await broker.connect()
         await client.call(m.QueueDeclare("q", durable=True, arguments=arguments))
-        await until(lambda: list(broker.node.queues.local_leaders()))
+        await until(lambda: list(broker.node.queues.leaders.all()))
         with pytest.raises(ControlError, match=reason):
             await broker.call("transfer_leadership", name="q", if_empty=True)
-        assert all(leader.publishes.withheld is None for _, leader in broker.node.queues.local_leaders())
+        assert all(leader.publishes.withheld is None for _, leader in broker.node.queues.leaders.all())
 
     run(scenario)

@@ -6,6 +6,7 @@ import pytest
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.queue_protocol import messages
+from brokers.embedded.engine.node.queues.leaders import Leaders
 from brokers.embedded.engine.node.queues.manager import Queues
 from brokers.embedded.engine.node.queues.replicas import TRANSIENT_TERM
 from tests.unit.engine.node.test_bounded_work import Broker, Run, run, until
@@ -24,7 +25,7 @@ def test_leader_that_waited_for_its_settings_announces_the_same_term(
             client.send(m.QueueDeclare("replies", exclusive=True))
             await until(lambda: queues.replicas)
         (replica,) = queues.replicas.values()
-        queues.schedule_leader(replica)
+        queues.leaders.schedule(replica)
         await until(lambda: replica.leader and not replica.leader.attachments.awaited_nodes)
         assert replica.term == queues.term_of(replica.group) == TRANSIENT_TERM
 
@@ -34,8 +35,8 @@ def test_leader_that_waited_for_its_settings_announces_the_same_term(
 def test_a_new_exclusive_queue_is_announced_to_a_peer_that_asks_and_later_to_the_others(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send_deferred_hellos = Queues.send_deferred_hellos
-    monkeypatch.setattr(Queues, "send_deferred_hellos", lambda self: None)
+    send_deferred_hellos = Leaders.send_deferred_hellos
+    monkeypatch.setattr(Leaders, "send_deferred_hellos", lambda self: None)
 
     async def scenario(broker: Broker) -> None:
         queues = broker.node.queues
@@ -52,11 +53,11 @@ def test_a_new_exclusive_queue_is_announced_to_a_peer_that_asks_and_later_to_the
             for expected in ([2], []):
                 queues._dispatch(2, messages.Query(replica.group, 0, False))
                 assert take_hellos() == expected
-            queues.suspend(replica)
-            queues.resume_suspended()
+            queues.leaders.suspend(replica)
+            queues.leaders.resume_waiting()
             assert take_hellos() == [2]
             for expected in ([], [3], []):
-                send_deferred_hellos(queues)
+                send_deferred_hellos(queues.leaders)
                 assert take_hellos() == expected
 
     run(scenario)

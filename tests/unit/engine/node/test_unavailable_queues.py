@@ -32,13 +32,12 @@ async def fill(broker: Broker) -> Client:
 
 
 def fence(broker: Broker, name: str = "q") -> None:
-    broker.node.queues.fence(get_replica(broker, name).group, ValueError("a fault"))
+    broker.node.queues.leaders.fence(get_replica(broker, name).group, ValueError("a fault"))
 
 
 def lose_leader(broker: Broker) -> None:
     replica = get_replica(broker, "q")
-    broker.node.queues.suspend(replica)
-    broker.node.queues._suspended.remove(replica.group)
+    broker.node.queues.leaders.stop(replica)
 
 
 @pytest.mark.parametrize("make_unavailable", [fence, lose_leader])
@@ -157,9 +156,9 @@ def test_a_report_to_the_peers_has_no_fence_that_was_lifted(
         await fill(broker)
         view, queues, group = broker.node.view, broker.node.queues, get_replica(broker, "q").group
         monkeypatch.setattr(view._reports, "send", send := Mock())
-        queues.fence_for_damage(group, "a damaged record", is_replaceable=False)
+        queues.leaders.fence_for_damage(group, "a damaged record", is_replaceable=False)
         view.refresh()
-        queues.lift_damage_fence(group)
+        queues.leaders.lift_damage_fence(group)
         view._send_report([])
         assert send.call_args.args[0].node["fenced"] == {}
 

@@ -38,7 +38,6 @@ class Applier:
         self._metadata = cluster.metadata
         self._local = cluster.local
         self._scheduler = cluster.scheduler
-        self._directory = cluster.directory
         self._peers = cluster.peers
         self._replication = cluster.replication
         self._service = service
@@ -70,7 +69,7 @@ class Applier:
 
     def on_entries(self, group: int, entries: list[Entry]) -> None:
         if group != METADATA_GROUP:
-            self._queues.on_entries(group, entries, self._scheduler.now(), self._directory.last_contact)
+            self._queues.on_entries(group, entries, self._scheduler.now())
             return
         for entry in entries:
             started_at = self._scheduler.slice.clock()

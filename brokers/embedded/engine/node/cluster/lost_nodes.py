@@ -113,7 +113,7 @@ class LostNodes:
         replication, is_new = self._replication, other.id not in self._lost
         if is_new:
             self._lost.add(other.id)
-            self._queues.peer_lost(other.id)
+            self._queues.leaders.peer_lost(other.id)
         if (
             replication.multi.is_leader(METADATA_GROUP)
             and replication.last_applied(METADATA_GROUP)

@@ -40,7 +40,7 @@ class PeerDispatcher:
     def on_peer_up(self, node: int, boot: int) -> None:
         self._lease.peer_up(node)
         self._replication.multi.connection_up(node, boot, self._scheduler.now())
-        self._queues.peer_up(node)
+        self._queues.leaders.peer_up(node)
         self._machines.send_members(node)
         self._scheduler.wake()
 

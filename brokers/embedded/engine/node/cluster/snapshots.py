@@ -203,7 +203,7 @@ class Snapshots:
         self._replication.snapshot(replica.group, state.applied, state.dump(), keep_from)
         replica.snapshot_index, replica.has_expired_history = state.applied, False
         if replica.leader is not None and replica.leader.compactor.maybe_start(RELOCATE_ABOVE_BYTES):
-            self._queues.schedule_leader(replica)
+            self._queues.leaders.schedule(replica)
 
     def _retain_from(self, replica: DurableReplica) -> int | None:
         """Return the position of the oldest acked message to retain for history, given the available disk space."""

@@ -70,7 +70,7 @@ class Orphans:
         recipients = replica.leader.dispatcher.recipients if replica and replica.leader else None
         if replica is not None and isinstance(recipients, Recipients):
             recipients.discard(encode_recipient(recipient), replica.state.next_position)
-            self._queues.schedule_leader(replica)
+            self._queues.leaders.schedule(replica)
 
     def _find_unknown(self, now: float) -> Iterator[None]:
         """Visit the recipients that have messages. This also frees what the indexes no longer need."""

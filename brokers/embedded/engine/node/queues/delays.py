@@ -132,9 +132,9 @@ class DelayReleaser:
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
     ) -> bool:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
-        if self.leader.is_read_only or self._queues.is_held(self._info.group):
+        if self.leader.is_read_only or self._queues.leaders.is_held(self._info.group):
             return False
-        if not self._queues.can_route() or not self._queues.confirm_leadership(self._replica):
+        if not self._queues.leaders.can_route() or not self._queues.leaders.confirm_leadership(self._replica):
             return False
         now = self._replica.clock()
         if self._schedule.needs_rescan(now):
@@ -187,7 +187,7 @@ class DelayReleaser:
         if not (settled := self.leader.dispatcher.settle(None, to_runs(waiting))):
             return []
         self.leader.limits.pending_removals.append((SettleOutcome.PURGE, settled))
-        self._queues.schedule_leader(self._replica)
+        self._queues.leaders.schedule(self._replica)
         return [position for first, end in settled for position in range(first, end)]
 
     def due_range(self) -> tuple[int | None, int | None]:
@@ -258,11 +258,11 @@ class DelayReleaser:
         if self._replica.leader is self.leader:
             with self._queues.fences.guard(self._replica.group):
                 self.leader.remove_forwarded(to_runs(sorted(positions)))
-            self._queues.schedule_leader(self._replica)
+            self._queues.leaders.schedule(self._replica)
 
     def _on_retained(self) -> None:
         """Let the leader record the copies that other targets have stored."""
-        self._queues.schedule_leader(self._replica)
+        self._queues.leaders.schedule(self._replica)
 
 
 class Delays:

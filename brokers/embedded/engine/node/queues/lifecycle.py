@@ -190,7 +190,7 @@ class QueueLifecycle:
         """Start deleting an auto-delete queue that has lost its last consumer."""
         info = self._metadata.state.by_group.get(group)
         if info is not None and info.auto_delete:
-            self._queues.close(group, events.Reason.UNUSED)
+            self._queues.leaders.close(group, events.Reason.UNUSED)
 
     def on_closed(self, group: int, reason: events.Reason) -> None:
         """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""

@@ -231,7 +231,7 @@ class Repairs(Api):
         self._update_loss(group, self._describe_loss(group, records, answers))
         if multi.has(group):
             multi.resume_replication(group)
-            self._queues.resume_after_repair(group)
+            self._queues.leaders.resume_after_repair(group)
 
     def _is_blocked(self, group: int) -> bool:
         """Return whether this replica still needs a log entry that its leader has lost.
@@ -413,12 +413,14 @@ class Repairs(Api):
         previous = self._losses.pop(group, None)
         if loss is None:
             if previous is not None:
-                self._queues.lift_damage_fence(group)
+                self._queues.leaders.lift_damage_fence(group)
                 _log.warning("%s is no longer affected by disk damage on this node", name)
             return
         self._losses[group] = loss
         if group in self._queues.replicas:
-            self._queues.fence_for_damage(group, loss.description, is_replaceable=not loss.unreachable)
+            self._queues.leaders.fence_for_damage(
+                group, loss.description, is_replaceable=not loss.unreachable
+            )
         if previous is None or previous.description != loss.description:
             _log.error("%s is unavailable on this node: %s", name, loss.description)
 

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from sys import getsizeof
 from typing import Final, Protocol
 
@@ -55,6 +56,22 @@ RELOCATE_ABOVE_BYTES = 32 << 20
 """If a few old messages make a transient queue retain more than this, those messages are relocated."""
 
 
+class LeaderState(Enum):
+    """The state of a replica's leader on this node. Only ``Leaders`` changes it."""
+
+    STOPPED = "stopped"
+    """This node does not lead the queue, or its replica is fenced."""
+    AWAITING_LOG = "log"
+    """The leader starts when earlier proposals are applied, and no leadership transfer is in progress."""
+    AWAITING_METADATA = "metadata"
+    """The leader needs current settings to start or to run, or current bindings to route its dead letters."""
+    AWAITING_CONSUMERS = "consumers"
+    """The leader accepts publishes, but delivers nothing until another node has reported its consumers."""
+    AWAITING_STANDBY = "standby"
+    """The leader changes nothing until this site knows that its standby has not taken over."""
+    RUNNING = "running"
+
+
 @dataclass(slots=True)
 class MessageCounts:
     """Counts the messages published to and removed from a queue since its current leader started."""
@@ -90,6 +107,7 @@ class QueueReplica:
         self.state = state
         self.clock = clock
         self.leader: QueueLeader | None = None
+        self.leader_state = LeaderState.STOPPED
         self.term = 0
         self.suspicion_count = 0
         """The value of ``MultiRaft.suspicion_count`` when this node's term as leader began."""

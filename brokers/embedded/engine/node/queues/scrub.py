@@ -157,7 +157,7 @@ class Scrub(Api):
             self._next_round = now + ROUND_INTERVAL_S
             self._round = [
                 replica.group
-                for replica, _ in self._queues.local_leaders()
+                for replica, _ in self._queues.leaders.all()
                 if isinstance(replica, DurableReplica)
             ]
             self._compared = {g: self._compared[g] for g in self._round if g in self._compared}
@@ -223,7 +223,7 @@ class Scrub(Api):
             )
             if node == self._local.me.id:
                 # Another node becomes the leader, finds this replica fenced, and replaces it.
-                self._queues.fence(group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
+                self._queues.leaders.fence(group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
                 return
             await self._rebuild_follower(info, node)
 
@@ -298,7 +298,7 @@ class Scrub(Api):
 
     async def do_fence_replica(self, command: api.FenceReplica) -> None:
         replica = self._replica(command.group)
-        self._queues.fence(replica.group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
+        self._queues.leaders.fence(replica.group, RuntimeError(DIVERGED_FAULT), is_replaceable=True)
 
     async def do_renew_replica(self, command: api.RenewReplica) -> None:
         group = self._replica(command.group).group
