@@ -30,8 +30,8 @@ MODULES: Final = {
     "core/raft": "codec elections group liveness log multi node_context peers records types",
     "core/routing": "router tables topic traffic",
     "core/queue_protocol": (
-        "attachments codec deliveries expiry_and_limits leader proxy proxy_consumers proxy_publishes"
-        " proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements"
+        "attachments codec consumer_nodes deliveries expiry_and_limits leader proxy proxy_consumers"
+        " proxy_publishes proxy_requests proxy_settlements outbox publishes queue_commands recorder settlements"
     ),
     "core/standby": "leader",
     "node": "clocks scheduler",

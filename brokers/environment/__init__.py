@@ -116,10 +116,11 @@ class Broker(Section):
     """Delivery acknowledgement timeout in milliseconds; 0 disables it"""
     MQ_DEFAULT_QUEUE_TYPE = Variable(choice("classic", "quorum", "stream"), "classic")
     """[Default queue type](queues.md#set-a-default-queue-type) of the virtual hosts that have none"""
-    # A lost peer connection is detected after 2 s, and a relay takes more time. The default leaves time to close
-    # all connections within 10 s of a partition.
-    MQ_ISOLATION_TIMEOUT = Variable(integer(3), 9)
-    """Seconds [without a majority](partitions.md) after which a node closes its client connections"""
+    # A lost peer connection is detected after 2 s, and a relay takes more time. The default outlasts a pause of
+    # 20 s and the reconnection after it.
+    MQ_ISOLATION_TIMEOUT = Variable(integer(3), 30)
+    """Seconds for which a [paused or unreachable node](partitions.md#set-the-isolation-timeout) keeps its client
+    connections and their unacknowledged messages"""
     MQ_RESERVED_MEMORY = Variable(integer(0), 0, is_internal=True)
     """Bytes that other processes need. A [container](containers.md#limit-the-memory) with the console sets it.
     Lowers the default watermark to 70% of the remaining memory, but not below 0.25."""

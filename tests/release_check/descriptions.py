@@ -44,6 +44,7 @@ DESCRIPTIONS: Final = {
     "seeds-swarm": "Simulated nodes with random combinations of features: no loss, bounded duplicates, and order",
     "seeds-history": "Simulated AMQP clients under partitions, compared with a sequential model",
     "seeds-mqtt": "Simulated MQTT clients under faults: QoS, sessions, retained messages and wills",
+    "seeds-pauses": "Simulated workers on nodes that pause or lag: no repeated job and no disconnection",
     "seeds-sites": "A simulated primary and its standby: the recovery point, and only one active site",
     "seeds-site-swarm": "Two simulated sites with random features and operator commands",
     "seeds-disk-damage": "Simulated bit flips and lost writes: repair, or a reported loss",

@@ -123,6 +123,7 @@ SEEDED_PARTS: Final = (
             "swarm": 5,
             "history": 10,
             "mqtt": 4,
+            "pauses": 7,
             "sites": 2,
             "site-swarm": 2,
         }.items()

@@ -64,6 +64,15 @@ def test_the_mqtt_workload_detects_a_planted_bug(bug: str, scenario: str, violat
     assert any(f"VIOLATED {violated}" in output for output in outputs)
 
 
+def test_pauses_and_slow_links_repeat_no_job() -> None:
+    simulate("--workload", "pauses", "--seeds", "7", "--nodes", "3")  # One seed for each scenario.
+
+
+def test_the_pauses_workload_detects_a_planted_bug() -> None:
+    options = "--workload", "pauses", "--scenario", "pause", "--bug", "new_leader_ignores_silent_nodes"
+    assert any("redelivery" in simulate(*options, "--seed", str(seed), status=None) for seed in range(20))
+
+
 @pytest.mark.parametrize("scenario", ["scattered", "one-intact", "bad-writes", "settled", "destroyed"])
 def test_disk_damage_loses_no_message_silently(scenario: str) -> None:
     simulate(*f"--without all --with disk-damage --scenario {scenario} --nodes 3 --seconds 2".split())

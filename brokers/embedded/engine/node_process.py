@@ -101,6 +101,7 @@ class Node:
             maintenance.machines,
             clients.replies,
             base.forwarder,
+            clients.isolation,
             on_json=self.api.on_json,
         )
 

@@ -39,7 +39,7 @@ def main() -> int:
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     parser.add_argument(
-        "--workload", choices=("swarm", "history", "mqtt", "sites", "site-swarm"), default="swarm"
+        "--workload", choices=("swarm", "history", "mqtt", "pauses", "sites", "site-swarm"), default="swarm"
     )
     parser.add_argument(
         "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
@@ -55,7 +55,7 @@ def main() -> int:
     parser.add_argument("--print-history", action="store_true", help="print the complete history")
     parser.add_argument("--round-trip-ms", type=float, help="between the sites; default: chosen by the seed")
     options = parser.parse_args()
-    run = {"swarm": run_swarm, "site-swarm": run_swarm, "sites": run_sites}.get(
+    run = {"swarm": run_swarm, "site-swarm": run_swarm, "sites": run_sites, "pauses": run_pauses}.get(
         options.workload, run_scenarios
     )
     return run(parser, options, simulate_machine(options.seed, options.log, options.bug))
@@ -118,6 +118,16 @@ def run_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace, 
         )
     settings = history.Options(options.nodes, options.scenario, options.only, options.print_history)
     return run_series(options, machine, partial(run_workload, *machine, settings))
+
+
+def run_pauses(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
+    from tests.sim.system import pauses
+
+    if options.scenario not in (None, *pauses.SCENARIOS):
+        parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(pauses.SCENARIOS)}")
+    if options.nodes == 1:
+        parser.error("this workload runs on 3 or 5 nodes")
+    return run_series(options, machine, partial(pauses.run_seed, *machine, options.nodes, options.scenario))
 
 
 def run_sites(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:

@@ -62,7 +62,7 @@ def broken_links_count_toward_delivery_limit() -> None:
 def paused_leader_delivers_without_confirming_leadership() -> None:
     from brokers.embedded.engine.core.queue_protocol.leader import LeadershipCheck
 
-    patch_attributes(LeadershipCheck, {"is_confirmed": True, "needs_entry": False})
+    patch_attributes(LeadershipCheck, {"is_confirmed": True, "confirm": lambda check, since: True})
 
 
 @bug
@@ -160,6 +160,13 @@ def mqtt_takeover_leaves_the_connection_open() -> None:
     from brokers.embedded.engine.core.mqtt.client import MqttFrontEnd
 
     patch_attributes(MqttFrontEnd, {"_on_superseded": lambda client: None})
+
+
+@bug
+def new_leader_ignores_silent_nodes() -> None:
+    from brokers.embedded.engine.core.queue_protocol.consumer_nodes import ConsumerNodes
+
+    patch_attributes(ConsumerNodes, {"add_unreported": lambda nodes, node: None})
 
 
 @bug

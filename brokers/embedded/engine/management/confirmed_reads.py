@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeVar
 
@@ -43,13 +42,15 @@ class ConfirmedReadsApi(ManagementApi):
     def _definitions_version(self) -> str:
         return f"{self._local.boot}.{self._guard.definitions_version}"
 
-    async def _confirmed_leaders(self, *, is_local: bool) -> AsyncIterator[tuple[QueueReplica, QueueInfo]]:
-        """Yield the durable queues whose replica on this node has every message confirmed before this call.
+    async def _confirmed_leaders(
+        self, replicas: Iterable[QueueReplica], *, is_local: bool
+    ) -> AsyncIterator[tuple[QueueReplica, QueueInfo]]:
+        """Yield those of ``replicas`` that are durable and have every message confirmed before this call.
 
         Without ``is_local``, leave out the virtual hosts that belong to this site.
         """
-        pending = [(replica, replica.leader) for replica in self._queues.replicas.values() if replica.leader]
-        last_indexes: dict[int, int] = {}
+        pending = [(replica, replica.leader) for replica in replicas if replica.leader]
+        since = self._queues.leaders.suspicion_count()
         deadline = self._scheduler.now() + CONFIRM_TIMEOUT_S
         while True:
             unconfirmed = []
@@ -60,15 +61,10 @@ class ConfirmedReadsApi(ManagementApi):
                     continue
                 if replica.leader is not leader or not (is_local or is_replicated(info)):
                     continue
-                # An entry that was proposed and committed during this call proves the leadership at its start,
-                # even if another heartbeat was late since then (Raft paper, section 8).
-                has_committed = replica.state.applied > last_indexes.get(replica.group, math.inf)
-                if has_committed or self._queues.leaders.confirm_leadership(replica):
+                if self._queues.leaders.confirm_leadership(replica, since):
                     yield replica, info
-                    continue
-                unconfirmed.append((replica, leader))
-                if replica.group not in last_indexes:
-                    last_indexes[replica.group] = self._replication.multi.status(replica.group).last
+                else:
+                    unconfirmed.append((replica, leader))
             if not (pending := unconfirmed) or self._scheduler.now() >= deadline:
                 return
             await asyncio.sleep(TICK_S)

@@ -126,7 +126,9 @@ class LogSource(ConfirmedReadsApi):
             reader.positions[change.group], reader.read_indexes[change.group] = change, change.index
         self._snapshots.retain_unread(reader.name, reader.read_indexes, self._scheduler.now())
         groups, unread, is_full = [], [], reader.led_groups is None
-        async for replica, info in self._confirmed_leaders(is_local=reader.includes_local_vhosts):
+        async for replica, info in self._confirmed_leaders(
+            self._queues.replicas.values(), is_local=reader.includes_local_vhosts
+        ):
             if info.vhost == CONSOLE_VHOST:
                 continue
             groups.append(info.group)
@@ -209,12 +211,15 @@ class LogSource(ConfirmedReadsApi):
 
     async def do_backup_end(self, command: api.BackupEnd) -> list[tuple[str, int] | None]:
         ends: list[tuple[str, int] | None] = []
-        for identity in map(_parse_identity, command.identities):
+        identities = [*map(_parse_identity, command.identities)]
+        replicas = [self._readable_replica(info.group) for info in map(self._find_queue, identities) if info]
+        confirmed = {info.group async for _, info in self._confirmed_leaders(replicas, is_local=True)}
+        for identity in identities:
             if (info := self._find_queue(identity)) is None:
                 ends.append(None)
                 continue
             # A deposed leader lacks the messages that its successor has confirmed.
-            if not self._queues.leaders.confirm_leadership(self._readable_replica(info.group)):
+            if info.group not in confirmed:
                 raise conflict(
                     coded_text(TextCode.NO_LONGER_LEADER, node=self._local.me.name, name=repr(info.name))
                 )

@@ -310,7 +310,8 @@ class MqttApi(ManagementApi):
             subject = "retained messages" if is_last_value else "MQTT sessions"
             raise conflict(f"queue {queue.info.name!r} serves no {subject} on this site")
         end = leader.state.next_position + leader.publishes.uncommitted_count * is_last_value
-        while not self._queues.leaders.confirm_leadership(queue.replica) or (
+        since = self._queues.leaders.suspicion_count()
+        while not self._queues.leaders.confirm_leadership(queue.replica, since) or (
             index.cursor < end and (index.is_behind or leader.publishes.uncommitted_count)
         ):
             await asyncio.sleep(POLL_INTERVAL_S / 4)

@@ -120,7 +120,7 @@ class StandbyQueues(SiteComponent):
             api.QueueTermHistory(
                 info.group, info.vhost, info.name, info.type == DELAY_QUEUE, replica.state.term_history
             )
-            async for replica, info in self._confirmed_leaders(is_local=True)
+            async for replica, info in self._confirmed_leaders(self._queues.replicas.values(), is_local=True)
         ]
 
     async def count_from(self, firsts: dict[int, int]) -> dict[int, int]:
@@ -135,7 +135,7 @@ class StandbyQueues(SiteComponent):
                 info.group,
                 count_positions(replica.state.settled.gaps(firsts[info.group], replica.state.next_position)),
             )
-            async for replica, info in self._confirmed_leaders(is_local=False)
+            async for replica, info in self._confirmed_leaders(self._queues.replicas.values(), is_local=False)
             if info.group in firsts
         ]
 

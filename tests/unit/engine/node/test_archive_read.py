@@ -23,7 +23,7 @@ def build_source(replicas: dict[int, Any], *, fenced: tuple[int, ...] = (), is_c
         queues=SimpleNamespace(
             replicas=replicas,
             fences=SimpleNamespace(local=fenced),
-            leaders=SimpleNamespace(confirm_leadership=lambda _: is_confirmed),
+            leaders=SimpleNamespace(suspicion_count=int, confirm_leadership=lambda *_: is_confirmed),
         ),
         replication=SimpleNamespace(
             log=SimpleNamespace(read=lambda *_: [build_tombstone(5, 1, 1, 50)]),

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.queue.following import QueueIdentity
 from brokers.embedded.engine.core.queue.salvage import set_start_position
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue.term_history import TermStart
+from brokers.embedded.engine.management import confirmed_reads
 from brokers.embedded.engine.management.log_source import HOLD_DURATION_S, LogSource
 from tests.unit.engine.node.support import assemble
 from tests.unit.engine.queue_protocol.test_compactor import Queue, Replica, run_traffic
@@ -25,7 +26,7 @@ class Source:
     """The backup API of a node that hosts one replica."""
 
     def __init__(self, replica: Replica) -> None:
-        info = SimpleNamespace(group=5, uid="a.5", vhost="/", name="q")
+        info = SimpleNamespace(group=5, uid="a.5", vhost="/", name="q", home=None)
         vhost = SimpleNamespace(queues={"q": info}, delays={})
         self.replica = replica
         self.state = SimpleNamespace(vhosts={"/": vhost}, by_group={5: info}, next_group=6)
@@ -36,8 +37,9 @@ class Source:
             queues=SimpleNamespace(
                 replicas={5: replica},
                 fences=SimpleNamespace(local={}),
-                leaders=SimpleNamespace(confirm_leadership=lambda _: False),
+                leaders=SimpleNamespace(suspicion_count=int, confirm_leadership=lambda *_: False),
             ),
+            lease=SimpleNamespace(is_current=lambda: True),
             scheduler=SimpleNamespace(now=lambda: replica.time),
             local=SimpleNamespace(me=SimpleNamespace(name="node1")),
         ).methods
@@ -183,7 +185,10 @@ def test_another_history_is_not_read(queue: Queue, rolled_back: str) -> None:
         source.read(runs, 0)
 
 
-def test_leader_that_may_be_deposed_reports_no_end_position(queue: Queue) -> None:
+def test_leader_that_may_be_deposed_reports_no_end_position(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(confirmed_reads, "CONFIRM_TIMEOUT_S", 0.0)
     queue.replicas[0].leader = cast("Any", object())
     with pytest.raises(ControlError, match="leader"):
         Source(queue.replicas[0]).call("backup_end", identities=["a.5 5 0"])

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
+
 from brokers.embedded.engine.control import protocol
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -18,7 +22,7 @@ from brokers.embedded.engine.node.listeners.requests import (
     Requests,
 )
 
-CHANNEL = "channel"
+CHANNEL = Mock(connection=Mock(is_direct=False))
 
 
 class Waiting:
@@ -30,7 +34,7 @@ class Waiting:
         self.is_isolated = False
         self.sent: list[bytes] = []
         self.answers: list[AmqpError] = []
-        self.requests = Requests(lambda: self.now, lambda: self.is_isolated)
+        self.requests = Requests(lambda: self.now, lambda grace_s: self.is_isolated)
         self.service = MetadataService(Metadata(), 1, forward=self._forward, on_event=lambda event: None)
         request = self.requests.start(self.answers.append, CHANNEL, is_nowait=is_nowait)
         serial = self.service.submit(commands.DeleteQueue("/", "orders"), request.finish, self.now)
@@ -97,7 +101,7 @@ def test_a_nowait_command_in_progress_outlives_its_client_briefly() -> None:
 
 def test_a_deferred_request_that_has_failed_does_not_resume() -> None:
     now, is_ready = 0.0, False
-    requests = Requests(lambda: now, lambda: False)
+    requests = Requests(lambda: now, lambda grace_s: False)
     events: list[object] = []
     request = requests.start(events.append)
     request.wait_for(Dependency("the queue", errors.not_found, lambda: False))
@@ -105,3 +109,17 @@ def test_a_deferred_request_that_has_failed_does_not_resume() -> None:
     now, is_ready = NO_LEADER_TIMEOUT_S, True
     requests.tick()
     assert [type(event) for event in events] == [AmqpError]
+
+
+@pytest.mark.parametrize("is_operator", [False, True])
+def test_only_an_application_waits_for_as_long_as_a_node_may_be_paused(is_operator: bool) -> None:
+    now, answers = 0.0, list[AmqpError]()
+    requests = Requests(lambda: now, lambda grace_s: False, grace_s=21)
+    request = requests.start(answers.append, Mock(connection=Mock(is_direct=is_operator)))
+    request.wait_for(Dependency("a transient queue", errors.internal_error, lambda: False))
+    now = NO_LEADER_TIMEOUT_S + 20
+    requests.tick()
+    assert bool(answers) is is_operator
+    now += 1
+    requests.tick()
+    assert answers

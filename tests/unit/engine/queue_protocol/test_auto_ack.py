@@ -60,7 +60,7 @@ def test_messages_in_flight_to_a_lost_node_are_marked_redelivered() -> None:
     consume_until_in_flight(world, consumer)
     assert world.leader is not None
     world.wire.clear()
-    world.leader.node_down(2)
+    world.leader.node_lost(2)
     rest = drain_remaining(world)
     assert [position for position, *_ in rest] == list(range(rest[0][0], MESSAGE_COUNT))
     assert rest[0][0] <= len(consumer.received)

@@ -63,6 +63,16 @@ def test_no_request_is_served_before_leadership_is_confirmed(what: str) -> None:
     assert leader.outbox.messages
 
 
+@pytest.mark.parametrize("what", ["get", "consume", "read"])
+def test_a_leader_delivers_although_a_heartbeat_is_late_during_every_commit(what: str) -> None:
+    world, leader = queue_with_leader()
+    leader.receive(2, REQUESTS[what])
+    for suspicion_count in range(1, 8):
+        leader.pump(suspicion_count=suspicion_count)
+        commit(world, leader)
+    assert any(getattr(message, "pieces", None) for _, message in leader.outbox.messages)
+
+
 def test_only_one_confirmation_entry_is_proposed() -> None:
     _, leader = queue_with_leader()
     leader.receive(2, REQUESTS["count"])
@@ -89,14 +99,17 @@ def test_any_committed_entry_confirms_leadership() -> None:
     assert any(isinstance(message, m.QueryResponse) for _, message in leader.outbox.messages)
 
 
-def test_entry_proposed_before_a_doubt_does_not_confirm_leadership() -> None:
+def test_entry_proposed_before_a_doubt_confirms_only_the_requests_before_it() -> None:
     _, leader = queue_with_leader()
     leader.receive(2, REQUESTS["count"])
     leader.pump(suspicion_count=1)
     leader.take_proposals(0)
     leader.proposed(100, [])
+    leader.receive(2, m.Query(GROUP, 2, False))
     leader.pump(suspicion_count=2)
     leader.applied(100, 0)
+    assert leader.pump(suspicion_count=2)
+    assert leader.outbox.take() == [(2, m.QueryResponse(GROUP, 1, 3, 0))]
     leader.pump(suspicion_count=2)
     assert not leader.outbox.messages
     assert len(leader.take_proposals(0)) == 1

@@ -26,7 +26,7 @@ class FlappingWorld(World):
 
     again = 0
 
-    def flap(self, node: int) -> None:
+    def flap(self, node: int, *, is_lost: bool = True) -> None:
         """Break and restore the proxy between ``node`` and the leader."""
         assert self.leader is not None
         ends = {node, self.leader_node}
@@ -34,6 +34,8 @@ class FlappingWorld(World):
             self.wire.remove(entry)
         self.proxies[node].leader_lost(cast(int, self.leader_node))
         self.leader.node_down(node)
+        if is_lost:
+            self.leader.node_lost(node)
         self.leader.start_handshake(node)
 
     def abort_transfer(self) -> None:

@@ -100,7 +100,7 @@ def test_rejected_or_expired_message_frees_its_key_before_dead_lettering_ends() 
     queue.send("a", "b")
     queue.settle(REJECT, 0)
     assert queue.send("a") == 3
-    queue.leader.node_down(NODE)
+    queue.leader.node_lost(NODE)
     queue.wait(1001)
     assert queue.send("b") == 4
 

@@ -75,7 +75,7 @@ def test_earlier_deliveries_are_marked_redelivered_after_an_aborted_transfer() -
     world.settle()
     world.abort_transfer()
     assert world.leader is not None
-    world.leader.node_down(2)
+    world.leader.node_lost(2)
     world.leader.outbox.messages = [
         (node, message) for node, message in world.leader.outbox.messages if node != 2
     ]
@@ -96,7 +96,7 @@ def test_leader_stops_waiting_for_a_node_after_giving_it_up() -> None:
     world.settle()
     assert world.leader.attachments.awaited_nodes == {2}
     assert consumer.received == []
-    world.leader.attachments.stop_waiting_for(2)
+    world.leader.attachments.proceed_without([2])
     world.settle()
     assert len(consumer.received) == 1
 

@@ -625,7 +625,7 @@ def test_unreachable_node_does_not_count_toward_the_delivery_limit() -> None:
     for number in range(1, 4):
         queue.consume(number)
         assert queue.delivered(number) == [0]
-        queue.leader.node_down(NODE)
+        queue.leader.node_lost(NODE)
         queue.run_until_idle()
     assert (queue.state.messages, queue.ready) == (1, 1)
 

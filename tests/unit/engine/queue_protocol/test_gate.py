@@ -395,7 +395,7 @@ def test_consumer_that_leaves_counts_as_one_failure() -> None:
 def test_probe_fails_with_its_consumer_but_not_with_its_node() -> None:
     queue = tripped()
     queue.wait(1000)
-    queue.leader.node_down(NODE)
+    queue.leader.node_lost(NODE)
     queue.run_until_idle()
     queue.consume(2)
     assert (queue.delivered(2), queue.state.gate.failed_probes) == ([20], 0)

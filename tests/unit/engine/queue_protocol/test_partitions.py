@@ -148,6 +148,7 @@ def test_a_returning_consumer_is_revoked_if_it_conflicts_with_a_later_grant(
     queue = Queue()
     first = queue.consume(stale, exclusive=exclusive[0])
     queue.cut(stale)
+    queue.current.node_lost(stale)
     second = queue.consume(current, exclusive=exclusive[1])
     if has_new_leader:
         queue.fail_over()
@@ -172,6 +173,7 @@ def test_a_returning_single_active_consumer_does_not_work_beside_its_successor(h
     queue = Queue(QueueSettings(single_active=True))
     first, second = queue.consume(2), queue.consume(3)
     queue.cut(2)
+    queue.current.node_lost(2)
     queue.publish()
     if has_new_leader:
         queue.fail_over()

@@ -145,6 +145,10 @@ class Recipients:
     def is_retried_if_rejected(self, header: bytes) -> bool:
         return is_retained_copy(header)
 
+    def is_shared(self, key: bytes) -> bool:
+        """Return whether several clients compete for the recipient's messages."""
+        return key.startswith(_SHARED)
+
     def add_consumer(self, consumer: ConsumerState) -> None:
         self._consumers.setdefault(consumer.address, []).append(consumer)
         self.activate(consumer.address)
@@ -163,20 +167,25 @@ class Recipients:
     def on_returned(self, first: int, end: int) -> None:
         self._returned.add(first, min(end, self.cursor))
 
-    def start_iteration(self, is_out_of_time: Callable[[], bool], now: int) -> None:
-        """Index the returned and the new messages, for as long as time allows."""
+    def start_iteration(
+        self, is_out_of_time: Callable[[], bool], now: int, withhold: Callable[[int, int], None]
+    ) -> None:
+        """Index the returned and the new messages, for as long as time allows.
+
+        ``withhold`` receives the new messages of shared subscriptions. See ``ConsumerNodes.withhold``.
+        """
         self._now = self.order.now = now
         self._active.update(self._postponed)
         self._postponed.clear()
         while self.is_behind:
             first, end = next(self._returned.runs(), (self.cursor, self._state.next_position))
-            stop = self._index_entry(first, end)
+            stop = self._index_entry(first, end, withhold)
             self._returned.remove(first, stop)
             self.cursor = max(self.cursor, stop)
             if is_out_of_time():
                 return
 
-    def _index_entry(self, first: int, end: int) -> int:
+    def _index_entry(self, first: int, end: int, withhold: Callable[[int, int], None]) -> int:
         """Index the first unsettled messages in [first, end), and return the position after them."""
         first, end = self._state.settled.next_gap(first, end)
         if first == end:
@@ -220,6 +229,8 @@ class Recipients:
                 self._refused.add(position, position + 1)
                 continue
             backlog.add(position, len(header) + body_sizes[position - first], is_returned)
+            if not is_returned and recipient.startswith(_SHARED):
+                withhold(position, position + 1)
             self._grown[key] = None
             if recipient in self._consumers:
                 self._active[recipient] = None

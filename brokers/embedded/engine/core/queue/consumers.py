@@ -34,6 +34,8 @@ class ConsumerState:
     """True if credit is replenished as the socket drains, instead of by acknowledgments."""
     is_stopped: bool = False
     """True if the consumer only holds unacked messages and gets no more, as after basic.get or basic.cancel."""
+    is_suspended: bool = False
+    """True until its node has reported again. It gets no messages, but keeps its own and its place in line."""
     order: int = 0
     """Sort key that gives the order in which consumers subscribed."""
     identity: bytes = b""
@@ -125,7 +127,8 @@ class Consumers:
     def update_credit(self, consumer: ConsumerState) -> None:
         """Update the consumer's eligibility after its message or byte credit has changed."""
         if consumer in self._members:
-            credit = consumer.credit if consumer.credit > 0 and consumer.byte_credit > 0 else 0
+            can_receive = consumer.credit > 0 and consumer.byte_credit > 0 and not consumer.is_suspended
+            credit = consumer.credit if can_receive else 0
             if credit != consumer.effective_credit:
                 self._set_effective_credit(consumer, credit)
 

@@ -48,10 +48,14 @@ class Dispatcher:
     def __init__(self, state: QueueState) -> None:
         self.state = state
         self.attached: dict[ConsumerKey, ConsumerState] = {}
+        self.attached_counts: dict[int, int] = {}
+        """The number of attached consumers on each node that has any."""
         self.consumers = Consumers()
         """The attached consumers that may receive deliveries."""
         self.held = IntervalSet()
         """Positions of the messages that are delivered and still unacked."""
+        self.in_doubt = IntervalSet()
+        """The part of ``held`` that an earlier leader may have delivered to a node which is silent now."""
         self.parked = IntervalSet()
         """Positions of messages that are withheld until a retry is due or their delivery count is committed."""
         self.pending_requeues_to_back = IntervalSet()
@@ -204,6 +208,7 @@ class Dispatcher:
             for run in previous.previously_held.runs():
                 consumer.previously_held.add(*run)
         self.attached[consumer.key] = consumer
+        self.attached_counts[consumer.key[0]] = self.attached_counts.get(consumer.key[0], 0) + 1
         if not consumer.is_stopped:
             self.consumers.add(consumer)
         if self.recipients is not None and consumer.address:
@@ -222,7 +227,7 @@ class Dispatcher:
             claimed_count += end - first
             retained = consumer.previously_held.remove(first, end)
             if retained != [(first, end)]:
-                gained += self._withdraw(first, end)
+                gained += self.in_doubt.remove(first, end) + self._withdraw(first, end)
             for run in retained:
                 consumer.unsettled.add(*run)
         for run in gained:
@@ -235,10 +240,19 @@ class Dispatcher:
             self.consumers.record_resumed(consumer)
         return gained
 
+    def put_in_doubt(self, first: int, end: int) -> None:
+        """Treat the ready messages in [first, end) as unacked, although no known consumer holds them."""
+        for gap in list(self.parked.gaps(first, end)):
+            for run in self._withdraw(*gap):
+                self.held.add(*run)
+                self.in_doubt.add(*run)
+
     def remove_consumer(self, key: ConsumerKey) -> ConsumerState | None:
         """Remove a consumer and return it. Its messages stay held until the caller releases them."""
         consumer = self.attached.pop(key, None)
         if consumer is not None:
+            if remaining := self.attached_counts.pop(key[0]) - 1:
+                self.attached_counts[key[0]] = remaining
             self.consumers.remove(consumer)
             if self.recipients is not None and consumer.address:
                 self.recipients.remove_consumer(consumer)
@@ -276,6 +290,8 @@ class Dispatcher:
         settled: list[Run] = []
         for first, end in ranges:
             owned = consumer.unsettled.remove(first, end) if consumer is not None else []
+            if self.in_doubt.size:
+                owned = sorted(owned + self.in_doubt.remove(first, end))
             accepted = [(first, end)] if allow_late else owned
             if self.groups is not None and key is not None and allow_late and owned != accepted:
                 reported = consumer.previously_held.remove(first, end) if consumer is not None else []

@@ -31,7 +31,9 @@ COPIES: Final = 18
 """The entry kind that records which target queues have stored a forwarded message. See ``forwarding``."""
 JUMP: Final = 19
 """The entry kind that makes stream offsets skip ahead. See ``offsets``."""
-SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT)
+CONSUMER_NODES: Final = 20
+"""The entry kind that records the nodes to which the leader may deliver. See ``ConsumerNodesRecord``."""
+SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {CONSUMER_NODES: 18}
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
 """Set in the sender ID of a restore, and in no boot ID."""
@@ -51,6 +53,8 @@ _DEAD_HEADER: Final = Struct(">BBQI")
 _RETRY_HEADER: Final = Struct(">BQI")
 _COPIES_HEADER: Final = Struct(">BQI")
 _WATERMARK_ENTRY: Final = Struct(">BQ")
+_CONSUMER_NODES_HEADER: Final = Struct(">B?")
+_NODE: Final = Struct(">H")
 _EXPIRE_KEYS_ENTRY: Final = Struct(">BQQ")
 _MESSAGE_HEADER: Final = Struct(">HI")
 _RUN: Final = Struct(">QQ")
@@ -143,6 +147,13 @@ class DeduplicationKey(NamedTuple):
     scope: int
     size: int
     ttl: int
+
+
+class ConsumerNodesRecord(NamedTuple):
+    """The nodes whose clients may hold a queue's messages, and whether one of them has an exclusive consumer."""
+
+    nodes: frozenset[int]
+    is_exclusive: bool
 
 
 def check_entry_format(payload: bytes, cluster_format: int) -> None:
@@ -521,6 +532,16 @@ def decode_retry(payload: bytes) -> tuple[int, list[Run]]:
 def decode_watermark(payload: bytes) -> int:
     position: int = _WATERMARK_ENTRY.unpack_from(payload)[1]
     return position
+
+
+def encode_consumer_nodes(record: ConsumerNodesRecord) -> bytes:
+    head = _CONSUMER_NODES_HEADER.pack(CONSUMER_NODES, record.is_exclusive)
+    return head + b"".join(map(_NODE.pack, sorted(record.nodes)))
+
+
+def decode_consumer_nodes(payload: bytes) -> ConsumerNodesRecord:
+    nodes = frozenset(node for (node,) in _NODE.iter_unpack(payload[_CONSUMER_NODES_HEADER.size :]))
+    return ConsumerNodesRecord(nodes, _CONSUMER_NODES_HEADER.unpack_from(payload)[1])
 
 
 def extend_checksum(checksum: int, entry: Entry) -> int:

@@ -2,7 +2,7 @@
 
 Message bytes stay in the log. The state tracks which positions exist, which are settled and where they are
 stored. It does *not* track which consumer holds a message: only the leader does (see ``delivery.py``), bounded
-by the watermark.
+by the watermark and the consumer nodes.
 """
 
 from __future__ import annotations
@@ -183,6 +183,8 @@ class QueueState:
         self.origins: dict[int, int] = {}
         """The last applied batch number of each publishing node process, least recently active first."""
         self.watermark = 0
+        self.consumer_nodes: entries.ConsumerNodesRecord | None = None
+        """None until a leader on this site has recorded them."""
         self.closed = ""
         """The reason why the queue was closed for deletion, or an empty string (see ``Closed``)."""
         self.gate = OPEN_GATE
@@ -325,6 +327,9 @@ class QueueState:
         if kind == entries.GATE:
             self.gate = decode_gate(payload)
             return self.gate
+        if kind == entries.CONSUMER_NODES:
+            self.consumer_nodes = entries.decode_consumer_nodes(payload)
+            return self.consumer_nodes
         if kind == entries.CLOSE:
             self.closed = entries.decode_close(payload)
             return Closed(self.closed)
@@ -362,6 +367,7 @@ class QueueState:
             is_copy, self.source, self.deferred = self.source is not None, None, []
             self._start_term()
             self.copies = StoredCopies()  # The targets may have been replaced while this site was a standby.
+            self.consumer_nodes = None  # They were nodes of the other site.
             if is_forced:  # The former primary may have delivered any of the messages.
                 self.redelivered_below, self.is_jump_due = self.next_position, True
             if is_rolled_back:
@@ -642,6 +648,8 @@ class QueueState:
             head["copies"] = self.copies.to_list()
         if self.gate != OPEN_GATE:
             head["gate"] = self.gate._asdict()
+        if self.consumer_nodes is not None:
+            head["consumer_nodes"] = [sorted(self.consumer_nodes.nodes), self.consumer_nodes.is_exclusive]
         # This blocks the event loop and the tables can be large, so pack whole columns at once.
         counted, dying, retried = sorted(self.counts), sorted(self.dying), sorted(self.retries)
         columns = [
@@ -706,6 +714,9 @@ class QueueState:
                 state.copies.add(group, first, end)
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
+        if "consumer_nodes" in head:
+            nodes, is_exclusive = head["consumer_nodes"]
+            state.consumer_nodes = entries.ConsumerNodesRecord(frozenset(nodes), is_exclusive)
         jumps, state.is_jump_due = head.get("jumps", ([], False))
         state.jumps = [(position, first_offset) for position, first_offset in jumps]
         if "source" in head:  # Older archives lack these keys.
@@ -747,6 +758,7 @@ Applied = (
     | Rewritten
     | Closed
     | GateRecord
+    | entries.ConsumerNodesRecord
     | CopiesStored
     | int
 )

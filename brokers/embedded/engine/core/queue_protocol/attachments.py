@@ -9,6 +9,7 @@ from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.consumer_nodes import ConsumerNodes
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 from brokers.embedded.engine.core.queue_protocol.settlements import ReturnReason, Settlements
@@ -49,30 +50,44 @@ class Attachments:
 
         They wait until all nodes have reported their consumers and leadership is confirmed.
         """
-        self.absent_nodes: set[int] = set()
-        """Unreachable nodes that had consumers. An auto-delete queue waits until they return or are lost."""
-        self.unreported_nodes: set[int] = set()
-        """Unreachable nodes that may have consumers of an earlier leader. The queue does not expire meanwhile."""
-        self._suspended: dict[int, dict[tuple[int, int], bool]] = {}
-        """Consumers, by node, that were attached before the node's last handshake and have not attached again.
-
-        The value is True for an active consumer and False for one that only holds unacked messages.
-        """
+        self._unreported_nodes: set[int] = set()
+        """Silent nodes that may have consumers of an earlier leader. The queue does not expire meanwhile."""
+        self.consumer_nodes = ConsumerNodes(dispatcher, requests)
+        self._suspended: dict[int, set[int]] = {}
+        """The nodes that have to report again, each with the consumers that it has not attached again yet."""
+        self._nodes_with_readers: set[int] = set()
+        """The suspended nodes that had stream readers."""
 
     @property
     def consumer_count(self) -> int:
         """The number of consumers and stream readers, excluding those that only hold unacked messages."""
         return len(self._readers) + len(self._dispatcher.consumers)
 
+    def count_possible_consumers(self) -> int:
+        """Count the consumers, and the silent nodes that may have further ones."""
+        return self.consumer_count + len(self._nodes_with_readers) + len(self._unreported_nodes)
+
+    @property
+    def is_reserved(self) -> bool:
+        """True if no message may be delivered, because the only eligible consumer may be on a silent node."""
+        consumers, nodes = self._dispatcher.consumers, self.consumer_nodes
+        if consumers.is_single_active:
+            return bool(nodes.unreported) or (
+                (active := consumers.active) is not None and active.is_suspended
+            )
+        return bool(self.attach_replies) and nodes.may_have_exclusive_conflict
+
     def on_attach(self, node: int, message: m.Attach) -> None:
         key = (node, message.consumer)
-        was_active = self._suspended.get(node, {}).pop(key, None)
-        was_attached = was_active is not None
+        self._suspended.get(node, set()).discard(message.consumer)
+        previous = self._dispatcher.attached.get(key)
+        was_active = previous is not None and not previous.is_stopped
+        self._dispatcher.stop(key)  # An exclusive consumer must not conflict with itself.
         order = message.order
         is_resuming = message.resumed and not message.holder
         # A consumer that was away while others were served goes to the end of the line, so that it does not
         # displace a single active consumer.
-        is_returning = is_resuming and not was_attached and self._dispatcher.consumers.has_served
+        is_returning = is_resuming and previous is None and self._dispatcher.consumers.has_served
         is_revoked = is_resuming and not self._revalidate(message.exclusive, order)
         in_use = not message.resumed and self._has_exclusive_conflict(message.exclusive)
         if not order or is_returning:
@@ -87,6 +102,7 @@ class Attachments:
                 priority=message.priority,
                 has_socket_credit=message.windowed,
                 is_stopped=message.holder or is_revoked,
+                is_suspended=node in self._suspended,
                 order=order,
                 identity=message.identity,
                 address=message.address,
@@ -191,7 +207,8 @@ class Attachments:
 
     def release_lost_get(self, key: tuple[int, int]) -> None:
         """Requeue the message of a ``basic.get`` that the client's node has repeated after a reconnect."""
-        if self._suspended.get(key[0], {}).pop(key, None) is not None:
+        if key[1] in self._suspended.get(key[0], ()):
+            self._suspended[key[0]].remove(key[1])
             self._remove_consumer(key, ReturnReason.UNSENT)  # The first response was lost in transit.
 
     def _remove_consumer(self, key: tuple[int, int], reason: ReturnReason | None = None) -> None:
@@ -210,10 +227,7 @@ class Attachments:
             self._check_last_consumer()
 
     def _check_last_consumer(self) -> None:
-        if self.consumer_count or self.absent_nodes:
-            return
-        # A suspended consumer may attach again. This check is repeated if it does not.
-        if not any(any(consumers.values()) for consumers in self._suspended.values()):
+        if not (self.consumer_count or self._nodes_with_readers):
             self.last_consumer_left = True
 
     def send_attach_replies(self) -> None:
@@ -225,62 +239,61 @@ class Attachments:
         """Drop the replies to new consumers that were pending before ``node`` reconnected."""
         self.attach_replies = [reply for reply in self.attach_replies if reply[0] != node]
 
+    def _consumers_on(self, node: int) -> list[ConsumerState]:
+        return [consumer for key, consumer in self._dispatcher.attached.items() if key[0] == node]
+
     def suspend_node(self, node: int) -> None:
-        """Stop the consumers of ``node`` until it attaches them again. They keep their unacked messages."""
-        self._readers.remove_node(node)
-        suspended = self._suspended.setdefault(node, {})
-        for key, consumer in self._dispatcher.attached.items():
-            if key[0] == node:
-                suspended.setdefault(key, not consumer.is_stopped)
-        for key in suspended:
-            self._dispatcher.stop(key)
-        if any(suspended.values()):
-            self.awaited_nodes.add(
-                node
-            )  # Otherwise, another consumer would take over from a single active one.
+        """Deliver nothing to ``node`` until it has reported again. Its consumers keep their unacked messages."""
+        if self._readers.remove_node(node):
+            self._nodes_with_readers.add(node)
+        suspended = self._suspended[node] = set()
+        for consumer in self._consumers_on(node):
+            suspended.add(consumer.key[1])
+            consumer.is_suspended = True
+            self._dispatcher.consumers.update_credit(consumer)
+
+    def release_recipients(self, node: int) -> None:
+        """Let the recipients on an unreachable node resume elsewhere. No other client can get their messages."""
+        if (recipients := self._dispatcher.recipients) is not None:
+            for consumer in self._consumers_on(node):
+                if consumer.address and not recipients.is_shared(consumer.address):
+                    self._remove_consumer(consumer.key, ReturnReason.LOST)
+
+    def proceed_without(self, nodes: Iterable[int]) -> None:
+        """Serve the queue without the reports of silent ``nodes``. Call this before the first delivery."""
+        for node in nodes:
+            self.awaited_nodes.discard(node)
+            self._unreported_nodes.add(node)
+            self.consumer_nodes.add_unreported(node)
 
     def on_resumed(self, node: int, message: m.Resumed) -> None:
         # The node has reported all of its consumers. Any consumer or message that it did not report is gone.
-        if message.term == self._term:
-            self.awaited_nodes.discard(node)
-            suspended = self._suspended.pop(node, {})
-            for key in suspended:
-                self._remove_consumer(key)
-            for key, consumer in self._dispatcher.attached.items():
-                if key[0] == node and consumer.previously_held:
-                    self._settlements.abandon(
-                        consumer,
-                        ReturnReason.UNSENT if consumer.no_ack else ReturnReason.LOST,
-                        consumer.previously_held,
-                    )
-                    consumer.previously_held = IntervalSet()
-            if any(suspended.values()):
-                self._check_last_consumer()
-            self.mark_node_present(node)
-
-    def stop_waiting_for(self, node: int) -> None:
-        """Stop waiting for ``node`` to report its unacked messages. They will be redelivered."""
-        if node in self.awaited_nodes:
-            self.awaited_nodes.remove(node)
-            self.unreported_nodes.add(node)
+        if message.term != self._term:
+            return
+        for consumer in self._consumers_on(node):
+            reason = ReturnReason.UNSENT if consumer.no_ack else ReturnReason.LOST
+            if consumer.key[1] in self._suspended.get(node, ()):
+                self._remove_consumer(consumer.key, reason)
+                continue
+            if consumer.previously_held:
+                self._settlements.abandon(consumer, reason, consumer.previously_held)
+                consumer.previously_held = IntervalSet()
+            consumer.is_suspended = False
+            self._dispatcher.grant(consumer, 0)
+        self._end_suspension(node)
 
     def remove_node(self, node: int) -> None:
-        """Remove the consumers of an unreachable node and requeue their unacked messages."""
-        self.stop_waiting_for(node)
-        suspended = self._suspended.pop(node, {})
-        keys = [key for key in self._dispatcher.attached if key[0] == node]
-        had_readers = self._readers.remove_node(node)
-        if (
-            had_readers
-            or any(suspended.values())
-            or any(not self._dispatcher.attached[key].is_stopped for key in keys)
-        ):
-            self.absent_nodes.add(node)
-        for key in keys:
-            self._remove_consumer(key, ReturnReason.LOST)
+        """Remove the consumers of a node whose clients are gone, and requeue their unacked messages."""
+        self.suspend_node(node)
+        for consumer in self._consumers_on(node):
+            self._remove_consumer(consumer.key, ReturnReason.LOST)
+        self._end_suspension(node)
 
-    def mark_node_present(self, node: int) -> None:
-        self.unreported_nodes.discard(node)
-        if node in self.absent_nodes:
-            self.absent_nodes.remove(node)
+    def _end_suspension(self, node: int) -> None:
+        self._suspended.pop(node, None)
+        self.awaited_nodes.discard(node)
+        self._unreported_nodes.discard(node)
+        self.consumer_nodes.unreported.discard(node)
+        if node in self._nodes_with_readers:
+            self._nodes_with_readers.remove(node)
             self._check_last_consumer()

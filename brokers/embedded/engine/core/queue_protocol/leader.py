@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final
 
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
-from brokers.embedded.engine.core.queue.entries import EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.entries import ConsumerNodesRecord, EntryMessages, Run, SettleOutcome
 from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import GateRecord
 from brokers.embedded.engine.core.queue.journal import JournalApplied
@@ -35,7 +35,7 @@ from brokers.embedded.engine.core.queue_protocol.attachments import Attachments
 from brokers.embedded.engine.core.queue_protocol.compactor import LogCompactor
 from brokers.embedded.engine.core.queue_protocol.deliveries import Deliveries
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
-from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
+from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests, Request
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.queue_commands import CLOSE_GRACE_MS, QueueCommands
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder, UnjournaledEvents
@@ -50,25 +50,28 @@ class LeadershipCheck:
     settled the messages that it still sees as ready. After a pause or a lost peer connection (see
     ``MultiRaft.suspicion_count``), a new entry must therefore be committed before deliveries or counts are
     served. A deposed leader cannot commit, so it cannot serve stale state (Raft paper, section 8).
+
+    That entry covers all work that was waiting when it was proposed, whatever happens until it commits. Otherwise,
+    one slow peer could invalidate every confirmation before it is complete.
     """
 
     def __init__(self) -> None:
         self.suspicion_count = 0
         self.is_requested = False
-        """True while a delivery or a request waits for leadership to be confirmed."""
+        """True while a delivery or a request waits for a confirmation that has no entry yet."""
         self.is_deferred = False
         """True while the node allows no entry only for the confirmation. Other entries still confirm."""
         self.has_waited = False
         """True from the end of a deferral until the entry is proposed, so that it is not deferred twice."""
         self._confirmed_count = 0
         """The highest ``MultiRaft.suspicion_count`` (events that may depose a leader) with confirmed leadership."""
-        self._proposed = (0, 0)
-        """``(log index, suspicion count)`` of the first entry proposed since the last pause or lost peer."""
+        self._proposed_count = 0
+        self._proposed: deque[tuple[int, int]] = deque()
+        """``(log index, suspicion count)`` of the first entry after each pause or lost peer, until it commits."""
 
     def begin(self, suspicion_count: int) -> None:
         """Treat leadership as confirmed for ``suspicion_count``, the value when the term's no-op was proposed."""
-        self.suspicion_count = self._confirmed_count = suspicion_count
-        self._proposed = (0, suspicion_count)
+        self.suspicion_count = self._confirmed_count = self._proposed_count = suspicion_count
 
     @property
     def is_confirmed(self) -> bool:
@@ -77,16 +80,21 @@ class LeadershipCheck:
     @property
     def needs_entry(self) -> bool:
         """True if an entry of any kind must be proposed to confirm leadership."""
-        return self.is_requested and not self.is_deferred and self._proposed[1] != self.suspicion_count
+        return self.is_requested and not self.is_deferred
+
+    def confirm(self, since: int) -> bool:
+        """Return whether work that began at the suspicion count ``since`` may proceed, or else request an entry."""
+        self.is_requested |= self._proposed_count < since
+        return self._confirmed_count >= since
 
     def proposed(self, index: int) -> None:
-        if self._proposed[1] != self.suspicion_count:
-            self._proposed = (index, self.suspicion_count)
+        if self._proposed_count != self.suspicion_count:
+            self._proposed_count, self.is_requested = self.suspicion_count, False
+            self._proposed.append((index, self.suspicion_count))
 
     def applied(self, index: int) -> None:
-        if index >= self._proposed[0]:
-            self._confirmed_count = self._proposed[1]
-            self.is_requested = False
+        while self._proposed and index >= self._proposed[0][0]:
+            self._confirmed_count = self._proposed.popleft()[1]
 
 
 MAX_INLINE_RUNS: Final = 16
@@ -198,6 +206,10 @@ class QueueLeader:
         self.readers = StreamReaders(state, read, self.limits)
         self.compactor = LogCompactor(state, read, settings.recipient_index is not None, settings.stream)
         self.leadership = LeadershipCheck()
+        self._unconfirmed_work: tuple[int, dict[int, Request]] | None = None
+        """The suspicion count and the requests at the time when ``pump`` began to wait for a confirmation."""
+        self.can_forward = False
+        """True if the last ``pump`` has confirmed the leadership for the queue's dead letters."""
         self.delete_reason = state.closed
         """Set when the close entry is applied, until ``take_delete_reason`` returns it."""
         self._delete_deadline = NEVER
@@ -218,6 +230,7 @@ class QueueLeader:
         self.attachments = attachments = Attachments(
             group, term, dispatcher, readers, recorder, outbox, requests, settlements, nodes
         )
+        self.consumer_nodes = attachments.consumer_nodes
         self.deliveries = Deliveries(
             group,
             state,
@@ -313,16 +326,19 @@ class QueueLeader:
         self.publishes.drop_node(node)
 
     def node_down(self, node: int) -> None:
-        """Requeue the messages that the consumers of an unreachable node hold."""
-        self._run_in_order(self._remove_node, node)
+        """Stop delivering to an unreachable node. Its consumers keep their messages until ``node_lost``."""
+        self._run_in_order(self._suspend_node, node)
 
-    def _remove_node(self, node: int) -> None:
-        self.attachments.remove_node(node)
+    def _suspend_node(self, node: int) -> None:
         self._drop_requests_of(node)
+        self.attachments.release_recipients(node)
+        self.attachments.suspend_node(node)
+        self.attachments.proceed_without(self.attachments.awaited_nodes & {node})
 
     def node_lost(self, node: int) -> None:
-        """Stop waiting for the consumers of an unreachable node to return."""
-        self._run_in_order(self.attachments.mark_node_present, node)
+        """Requeue the messages of a node that has exited, or that must have closed its clients' connections."""
+        self._run_in_order(self._drop_requests_of, node)
+        self._run_in_order(self.attachments.remove_node, node)
 
     # -- requests from the node -----------------------------------------------------------------------
 
@@ -387,6 +403,8 @@ class QueueLeader:
         others = list(self.compactor.take_entries()) if self.compactor.is_active else []
         if self.deliveries.advance_watermark(now, piggyback=piggyback):
             others.append(self.deliveries.watermark_entry())
+        while self.consumer_nodes.entries:
+            others.append(self.consumer_nodes.entries.pop(0))
         is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
         if is_idle and (keys := self.limits.take_key_expiry_entry(now)) is not None:
             others.append(keys)
@@ -430,6 +448,8 @@ class QueueLeader:
             self.compactor.applied(result)
         elif isinstance(result, GateRecord):
             self.gate.on_committed()
+        elif isinstance(result, ConsumerNodesRecord):
+            self.consumer_nodes.on_committed()
         elif isinstance(result, Closed):
             self.delete_reason = result.reason
         self.limits.applied(index, result)
@@ -445,6 +465,7 @@ class QueueLeader:
         return min(
             self.limits.due,
             self.gate.due,
+            self.consumer_nodes.due,
             self.commands.close_deadline,
             self._delete_deadline,
             acks,
@@ -484,19 +505,15 @@ class QueueLeader:
         self.was_used |= has_consumers or self.publishes.has_publishers
         return self.was_used
 
-    def confirm_leadership(self, suspicion_count: int) -> bool:
-        """Return whether leadership is confirmed. If it is not, request an entry that confirms it."""
-        self.leadership.suspicion_count = suspicion_count
-        self.leadership.is_requested |= not self.leadership.is_confirmed
-        return self.leadership.is_confirmed
-
     def _needs_leadership_check(self) -> bool:
         """Return whether the leader is about to deliver messages or reveal the queue's state."""
         dispatcher = self.dispatcher
         waiting = (
             self._requests.gets or self._requests.commands or self.readers or self.limits.has_dead_letters
         )
-        return bool(waiting) or (dispatcher.ready > 0 and dispatcher.has_demand())
+        return bool(waiting or self.attachments.attach_replies) or (
+            dispatcher.ready > 0 and dispatcher.has_demand()
+        )
 
     @property
     def _is_auto_deleting(self) -> bool:
@@ -504,19 +521,14 @@ class QueueLeader:
         is_ending = self.attachments.last_consumer_left or self.commands.closed
         return is_ending and self.limits.settings.is_auto_delete
 
-    def _count_possible_consumers(self) -> int:
-        """Count the consumers, and the unreachable nodes that may have some."""
-        attachments = self.attachments
-        return attachments.consumer_count + len(attachments.absent_nodes) + len(attachments.unreported_nodes)
-
     def pump(self, now: int = 0, suspicion_count: int = 0) -> bool:
         """Send confirms, deliver messages and serve requests. Return whether work remains.
 
         ``now`` is in milliseconds. ``suspicion_count`` is the current ``MultiRaft.suspicion_count``.
         The comment on each phase gives the reason for its place in the order.
         """
-        dispatcher, leadership = self.dispatcher, self.leadership
-        leadership.suspicion_count = suspicion_count
+        dispatcher, leadership, requests = self.dispatcher, self.leadership, self._requests
+        leadership.suspicion_count, self.can_forward = suspicion_count, False
         # Every later phase must know whether the gate lets consumers use their credit.
         dispatcher.is_gated = self.gate.update(self.limits.settings.gate, now)
         # Confirms depend only on commits, so none of the early returns below may delay them.
@@ -524,16 +536,23 @@ class QueueLeader:
         # Deferred messages can change the consumers, credit and requests on which the rest depends.
         has_backlog = bool(self._backlog) and self._process_backlog()
         # No later phase may serve a request whose client has left.
-        self._requests.drop_canceled()
+        requests.drop_canceled()
         if has_backlog:
             return True
         # Taken before the waits below, or a deadline that has passed would keep ``due`` in the past.
         close_deadline = self.commands.take_close_deadline(now)
-        # Requests that this releases are served below, and a consumer is answered before its first delivery.
-        self._release_requests(suspicion_count)
+        # The requests that have waited for earlier publishes are served below.
+        if requests.after_publishes and not self.publishes.uncommitted_count:
+            late, requests.after_publishes = requests.after_publishes, []
+            requests.release(list(late))
         # Until every node has reported its unacked messages, a delivery could go to a second consumer.
         if self.attachments.awaited_nodes:
             return False
+        # Before the requeues, whose messages no silent node can hold.
+        if (
+            self.consumer_nodes.unreported or dispatcher.in_doubt.size
+        ) and self.consumer_nodes.resolve_doubts():
+            return True
         # Requeued messages go before newer ones, and purged messages must not be delivered.
         if self.settlements.pending_returns and self.settlements.process_returns(self._is_auto_deleting):
             return True
@@ -542,28 +561,38 @@ class QueueLeader:
         # This can make messages ready and release requests, which decides whether the next check is needed.
         self._prepare_deliveries(now)
         # The phases below reveal the queue's state, which is stale on a deposed leader.
-        if not leadership.is_confirmed and self._needs_leadership_check():
-            leadership.is_requested = True
+        if leadership.is_confirmed or not self._needs_leadership_check():
+            self._unconfirmed_work = None
+            self.can_forward = leadership.is_confirmed
+            return self._serve(now, close_deadline)
+        if self._unconfirmed_work is None:
+            self._unconfirmed_work = suspicion_count, requests.snapshot()
+        since, covered = self._unconfirmed_work
+        if not leadership.confirm(since):
             return False
+        self._unconfirmed_work, self.can_forward = None, True
+        newer = requests.take_newer(covered)
+        has_more = self._serve(now, close_deadline)
+        requests.release(newer)
+        return has_more or bool(newer)
+
+    def _serve(self, now: int, close_deadline: int) -> bool:
+        """Run the phases of ``pump`` that need a confirmed leadership. Return whether work remains."""
+        dispatcher, consumer_nodes = self.dispatcher, self.consumer_nodes
+        # A consumer is answered before its first delivery.
+        if self.attachments.attach_replies and not consumer_nodes.may_have_exclusive_conflict:
+            self.attachments.send_attach_replies()
         # A held queue must not change through deliveries, expiry or limits, but still answers commands.
         if self.publishes.is_held():
             return self._serve_commands(now, close_deadline)
+        # The next leader must know every node that may hold a message.
+        if consumer_nodes.is_recording and not consumer_nodes.update(now):
+            return False
         has_more = self._deliver(now)
         # Commands go last, so that their counts and conditions reflect the deliveries and drops above.
         if self._requests.commands:
             has_more |= self._serve_commands(now, close_deadline)
         return has_more or bool(dispatcher.expired) or dispatcher.is_searching
-
-    def _release_requests(self, suspicion_count: int) -> None:
-        """Release the requests that have waited for earlier publishes, and answer new consumers."""
-        requests, attachments = self._requests, self.attachments
-        if requests.after_publishes and not self.publishes.uncommitted_count:
-            late, requests.after_publishes = requests.after_publishes, []
-            requests.release(list(late))
-        # An awaited node may have an exclusive consumer, which takes precedence over those that join now.
-        can_answer = bool(attachments.attach_replies) and not attachments.awaited_nodes
-        if can_answer and self.confirm_leadership(suspicion_count):
-            attachments.send_attach_replies()
 
     def _prepare_deliveries(self, now: int) -> None:
         """Update the set of deliverable messages with the latest commits and the time."""
@@ -575,13 +604,17 @@ class QueueLeader:
         self.limits.before_deliveries(now)
         # After the limits, which release the due retries that the index must offer before newer messages.
         if dispatcher.recipients is not None:
-            dispatcher.recipients.start_iteration(dispatcher.is_out_of_time, now)
+            dispatcher.recipients.start_iteration(
+                dispatcher.is_out_of_time, now, self.consumer_nodes.withhold
+            )
 
     def _deliver(self, now: int) -> bool:
         """Serve consumers, gets and readers, and enforce the limits. Return whether work remains."""
         dispatcher, requests = self.dispatcher, self._requests
         # No message may overtake a requeued one whose delivery count is not committed yet.
         can_deliver = not self.limits.awaits_requeues
+        if self.consumer_nodes.unreported and self.attachments.is_reserved:
+            can_deliver = False
         has_more, done = self._serve_consumers(now) if can_deliver else (False, False)
         # A message that a waiting consumer takes neither expires nor overflows. A get sees only the rest.
         has_more |= self._enforce_limits(done)
@@ -603,7 +636,7 @@ class QueueLeader:
     def _enforce_limits(self, done: bool) -> bool:
         """Run ``ExpiryAndLimits.after_deliveries`` and act on its decisions. Return whether work remains."""
         limits = self.limits
-        has_more = limits.after_deliveries(done, self._count_possible_consumers)
+        has_more = limits.after_deliveries(done, self.attachments.count_possible_consumers)
         while limits.revoked:
             self.attachments.revoke(limits.revoked.pop())
         if limits.is_over_share:

@@ -122,6 +122,18 @@ class PendingRequests:
             else:
                 self._outbox.messages.append((node, message))
 
+    def snapshot(self) -> dict[int, Request]:
+        """Return the requests that are ready to be served, by identity, because successive ones can be equal."""
+        waiting: list[tuple[int, Request]] = [*self.gets, *self.commands]
+        return {id(request): request for _, request in waiting}
+
+    def take_newer(self, snapshot: dict[int, Request]) -> list[tuple[int, m.Message]]:
+        """Remove and return the requests that have become ready since ``snapshot``. ``release`` restores them."""
+        waiting: list[tuple[int, m.Message]] = [*self.gets, *self.commands]
+        self.gets, self.commands = [], []
+        self.release([entry for entry in waiting if id(entry[1]) in snapshot])
+        return [entry for entry in waiting if id(entry[1]) not in snapshot]
+
     def release_after_settlements(self) -> None:
         """Release the ``basic.get`` requests that waited for earlier acks and rejects, to be served next."""
         self.gets += self.after_settlements

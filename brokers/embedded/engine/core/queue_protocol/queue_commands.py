@@ -150,15 +150,16 @@ class QueueCommands:
             # Uncommitted publishes will be confirmed, and parked messages (requeued, or waiting for a retry)
             # will be ready again.
             ready += self._publishes.uncommitted_count + len(self._dispatcher.parked)
-            if message.if_empty == EmptyCheck.ALL:
-                ready += len(self._dispatcher.held)
+            is_strict = message.if_empty == EmptyCheck.ALL
+            ready += len(self._dispatcher.held if is_strict else self._dispatcher.in_doubt)
             if not ready and (ready := self._count_outgoing()) and now < deadline:
                 self.close_deadline = deadline
                 self._requests.commands.append((node, message))
                 return
         self._prepared.pop((node, message.request), None)
-        response = m.QueryResponse(self._group, message.request, ready, self._attachments.consumer_count)
-        if (message.if_empty and ready) or (message.if_unused and self._attachments.consumer_count):
+        consumers = self._attachments.consumer_count + len(self._attachments.consumer_nodes.unreported)
+        response = m.QueryResponse(self._group, message.request, ready, consumers)
+        if (message.if_empty and ready) or (message.if_unused and consumers):
             self._outbox.messages.append((node, response))
             return
         self.close(Reason.DELETED)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp.errors import connection_forced
 from brokers.embedded.engine.core.lease import LEASE_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.environment import env
 
@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     from brokers.embedded.engine.core.client import ClientConnection
     from brokers.embedded.engine.node.layers import ClusterComponents
 
+ISOLATED_AFTER_S = 9
+"""A node without a majority refuses new clients after this time, or after a shorter ``MQ_ISOLATION_TIMEOUT``."""
 REFUSE_AFTER_FRACTION = 0.7
-"""Pending requests fail after this fraction of the timeout.
+"""Pending requests fail after this fraction of that time. Those of applications get ``Isolation.grace_s`` more.
 
 An error is more useful to a client than a closed connection, after which it cannot know whether the request
 took effect.
@@ -44,16 +46,21 @@ class Isolation:
         self._lease = cluster.lease
         self._connections = connections
         self.timeout_s = env.MQ_ISOLATION_TIMEOUT
+        self._isolated_after_s = min(self.timeout_s, ISOLATED_AFTER_S)
+        self.grace_s = self.timeout_s - self._isolated_after_s
+        """The time for which an isolated node keeps its clients, which may be running jobs."""
+        self._lease_held_at = monotonic_s()
         self._majority_heard_at = self._scheduler.running_time()
         self.is_isolated = False
+        self._closing: list[ClientConnection] = []
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     @property
     def reason(self) -> str:
         """The text with which connections are closed or refused."""
         return (
-            f"{self._local.me.name} has not reached a majority of the cluster for {self.timeout_s} s; "
-            "connect to another node"
+            f"{self._local.me.name} has not reached a majority of the cluster for "
+            f"{self._isolated_after_s} s or more; connect to another node"
         )
 
     def is_in_contact(self) -> bool:
@@ -62,14 +69,29 @@ class Isolation:
     def _seconds_since_contact(self, peer: int | None) -> float:
         return 0.0 if peer == self._local.me.id else self._peers.seconds_since_contact(peer or 0)
 
-    def should_refuse_requests(self) -> bool:
-        return (
-            self._scheduler.running_time() - self._majority_heard_at >= self.timeout_s * REFUSE_AFTER_FRACTION
-        )
+    def should_refuse_requests(self, grace_s: float) -> bool:
+        silence_s = self._scheduler.running_time() - self._majority_heard_at
+        return silence_s >= self._isolated_after_s * REFUSE_AFTER_FRACTION + grace_s
+
+    def peer_down(self) -> None:
+        """Close the clients if this node was paused beyond the timeout, because their messages were requeued.
+
+        A peer that was paused too, as on a suspended laptop, has requeued nothing and keeps its connection.
+        """
+        if monotonic_s() - self._lease_held_at >= self.timeout_s:
+            self._close_clients()
+
+    def _close_clients(self) -> None:
+        if not self._closing:
+            self._closing = [client for client in self._connections if client.vhost]
+            if self._closing:
+                _log.warning("Closing all client connections after MQ_ISOLATION_TIMEOUT: %s", self.reason)
 
     def tick(self) -> None:
         """Close client connections while the node is isolated."""
         now, voters = self._scheduler.running_time(), self._lease.voters
+        if self._lease.is_current():
+            self._lease_held_at = monotonic_s()
         silences = sorted(map(self._seconds_since_contact, voters))
         if not self._local.ready.is_set():
             self._majority_heard_at = now
@@ -77,13 +99,16 @@ class Isolation:
             leader = self._replication.multi.leader_of(METADATA_GROUP)
             silence = max(silences[len(voters) // 2], self._seconds_since_contact(leader))
             self._majority_heard_at = max(self._majority_heard_at, now - silence)
-        is_isolated = now - self._majority_heard_at >= self.timeout_s
+        is_isolated = now - self._majority_heard_at >= self._isolated_after_s
         if is_isolated != self.is_isolated:
             self.is_isolated = is_isolated
             if is_isolated:
-                _log.warning("Closing all client connections: %s", self.reason)
+                _log.warning("Refusing new client connections: %s", self.reason)
             else:
                 _log.warning("%s has reached a majority again and accepts clients", self._local.me.name)
-        if is_isolated:
-            for connection in list(islice((c for c in self._connections if c.vhost), CLOSE_BATCH_SIZE)):
+        if now - self._majority_heard_at >= self.timeout_s:
+            self._close_clients()
+        for connection in self._closing[-CLOSE_BATCH_SIZE:]:
+            if connection in self._connections:
                 connection.fail(connection_forced(self.reason))
+        del self._closing[-CLOSE_BATCH_SIZE:]

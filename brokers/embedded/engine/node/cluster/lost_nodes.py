@@ -1,6 +1,6 @@
-"""Deletes the transient queues of nodes that are lost, so that clients can declare them again elsewhere.
+"""Decides when a silent node is *lost*: its consumers' messages are requeued, and its transient queues are deleted.
 
-Only the metadata leader declares a node lost, and only for time during which it was in contact with a majority.
+A node counts only the time during which it was in contact with a majority. Only the metadata leader deletes queues.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 ISOLATION_MARGIN_S = 1.0
 """A silent node is lost this long after the isolation timeout, counted from its disconnection. By then it has
-closed its clients' connections, so two clients never own the same exclusive queue."""
+closed its clients' connections, so two clients never own the same message or exclusive queue."""
 
 _log = logging.getLogger(__name__)
 
@@ -80,32 +80,50 @@ class LostNodes:
         self._lease = cluster.lease
         self._queues = queues
         self._isolation = isolation
-        self._absent_since: dict[int, float] = {}
+        self._absent_for_s: dict[int, float] = {}
+        self._last_tick_at = self._scheduler.running_time()
+        self._members: set[int] = set()
         self._lost: set[int] = set()
         self._proposed_index = 0
         cluster.scheduler.on_tick(Phase.ISOLATION, self.tick)
 
     def unreachable(self) -> set[int]:
-        """Return the nodes that have no connection but are not yet lost."""
-        return self._metadata.state.nodes.keys() - self._directory.live_nodes() - self._lost
+        """Return the nodes that have no connection but may still have clients."""
+        gone = self._lost | self._peers.stopped | self._lease.released
+        return self._metadata.state.nodes.keys() - self._directory.live_nodes() - gone
+
+    def is_silent(self, node: int) -> bool:
+        """Return whether a peer does not respond, but may still have clients."""
+        is_alive = self._replication.multi.is_peer_alive(node)
+        return not is_alive and (node in self._peers.connections or node in self.unreachable())
 
     def is_lost(self, node: int) -> bool:
         return node in self._lost
 
     def tick(self) -> None:
-        now, has_lease = self._scheduler.running_time(), self._lease.is_valid()
-        for other in list(self._metadata.state.nodes.values()):
+        now, has_lease = self._scheduler.running_time(), self._lease.is_current()
+        elapsed_s, self._last_tick_at = now - self._last_tick_at, now
+        nodes = self._metadata.state.nodes
+        for removed in self._members - nodes.keys():
+            self._queues.leaders.peer_lost(removed)
+        self._members = set(nodes)
+        for other in list(nodes.values()):
             if other.id == self._local.me.id or other.id in self._peers.connections:
-                self._absent_since.pop(other.id, None)
+                self._absent_for_s.pop(other.id, None)
                 self._lost.discard(other.id)
-            elif not has_lease:
-                self._absent_since[other.id] = now  # This node may be the one that is cut off.
-            elif now - self._absent_since.setdefault(other.id, now) >= self._timeout_for(other.id):
-                self._declare_lost(other)
+            elif has_lease:  # Otherwise, this node may be the one that is cut off.
+                absent_for_s = self._absent_for_s[other.id] = (
+                    self._absent_for_s.get(other.id, 0.0) + elapsed_s
+                )
+                if absent_for_s >= self._timeout_for(other):
+                    self._declare_lost(other)
 
-    def _timeout_for(self, node: int) -> float:
-        if node in self._peers.stopped or node in self._lease.released:
-            return 0.0  # The node's process has ended.
+    def _timeout_for(self, other: NodeInfo) -> float:
+        # A firewall between machines can imitate an exit. That may repeat deliveries, but must not delete queues.
+        if other.id in self._lease.released or (
+            other.id in self._peers.stopped and self._peers.is_local(other.id)
+        ):
+            return 0.0
         return self._isolation.timeout_s + ISOLATION_MARGIN_S
 
     def _declare_lost(self, other: NodeInfo) -> None:
@@ -116,6 +134,7 @@ class LostNodes:
             self._queues.leaders.peer_lost(other.id)
         if (
             replication.multi.is_leader(METADATA_GROUP)
+            and self._lease.is_valid()
             and replication.last_applied(METADATA_GROUP)
             >= min(self._proposed_index, replication.multi.status(METADATA_GROUP).last)
             and self._metadata.state.transient_queues_on(other.id)

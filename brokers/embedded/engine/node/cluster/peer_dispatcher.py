@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from brokers.embedded.engine.node.cluster.isolation import Isolation
 from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.metadata_forwarder import MetadataForwarder
 from brokers.embedded.engine.node.cluster.peers import COMMAND, DELIVERY, JSON, LEASE, QUEUE, RAFT, REPLY
@@ -22,6 +23,7 @@ class PeerDispatcher:
         machines: Machines,
         replies: DirectReplies,
         forwarder: MetadataForwarder,
+        isolation: Isolation,
         *,
         on_json: Callable[[int, bytes], None],
     ) -> None:
@@ -35,9 +37,14 @@ class PeerDispatcher:
         self._machines = machines
         self._replies = replies
         self._forwarder = forwarder
+        self._isolation = isolation
         self._on_json = on_json
+        self._boots: dict[int, int] = {}
 
     def on_peer_up(self, node: int, boot: int) -> None:
+        if self._boots.get(node, boot) != boot:
+            self.on_peer_exited(node)
+        self._boots[node] = boot
         self._lease.peer_up(node)
         self._replication.multi.connection_up(node, boot, self._scheduler.now())
         self._queues.leaders.peer_up(node)
@@ -49,7 +56,13 @@ class PeerDispatcher:
         self._queues.peer_down(node, is_rerouted=node in self._peers.connections)
         self._lease.peer_down(node)
         self._calls.peer_down(node)
+        self._isolation.peer_down()
+        if node in self._lease.released:
+            self.on_peer_exited(node)
         self._scheduler.wake()
+
+    def on_peer_exited(self, node: int) -> None:
+        self._queues.leaders.peer_lost(node)
 
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         try:

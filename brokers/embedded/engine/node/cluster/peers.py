@@ -64,16 +64,13 @@ CONNECT_TIMEOUT_S: Final = 2.0
 RELAY_AFTER_S: Final = 0.2
 """Time without a responsive direct connection to a peer after which traffic is relayed through a third node."""
 SUSPECT_AFTER_S: Final = 0.8
-"""A direct connection that is silent for this long is replaced by a relay, if a third node still hears the peer.
-
-That happens before ``CONNECTION_TIMEOUT_TICKS``, so the peer's consumers keep their messages.
-"""
+"""A direct connection that is silent for this long is replaced by a relay, if a third node still hears the peer."""
 MIN_RELAY_CONNECTION_AGE_TICKS: Final = 150
 """Minimum age of a direct connection (3 s) before it carries relayed traffic.
 
 After a restart or a partition, the direct connection usually returns within this time, so no relay is needed.
 """
-PROBE_ATTEMPTS: Final = 3
+PROBE_INTERVALS_S: Final = (0.002, 0.01, 0.05, 0.15, 0.0)
 HEARTBEAT_TICKS: Final = 25
 """Ticks between heartbeats (half a second)."""
 CONNECTION_TIMEOUT_TICKS: Final = 100
@@ -296,6 +293,8 @@ class PeerHandler(Protocol):
 
     def on_peer_down(self, node: int) -> None: ...
 
+    def on_peer_exited(self, node: int) -> None: ...
+
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         """Handle a message. See ``Inbox.frames``."""
 
@@ -356,10 +355,7 @@ class Peers:
         self._rotating_certificates: Mapping[str, Collection[str]] = {}
         self.relay = Relay(self._send_relayed, self._can_relay, lambda peer: PeerConnection(self, None))
         self.stopped: set[int] = set()
-        """Nodes on this machine whose process has ended: they closed their connection and refused a new one.
-
-        That proves nothing for another machine, where a firewall can have the same effect.
-        """
+        """The nodes whose process has exited: they closed their connection and refused a new one."""
         self._probes: dict[int, asyncio.Task[None]] = {}
 
     def raise_format(self, format_: int) -> None:
@@ -403,6 +399,10 @@ class Peers:
             for node, connection in connections
             if self.seconds_since_contact(node) < SUSPECT_AFTER_S
         }
+
+    def is_local(self, node: int) -> bool:
+        """Return whether the peer ``node`` runs on this machine."""
+        return node in self._peer_configs and self._peer_configs[node].host == self._me.host
 
     def certificate_of(self, node: int) -> str:
         other = self._peer_configs.get(node)
@@ -525,6 +525,9 @@ class Peers:
             auth.CONTROL: accept_control,
         }
         self._server = await port.listen(self._me.host, self._me.peer, acceptors, self.hello, self._tls)
+        for other in self._peer_configs.values():
+            if self.is_local(other.id) and other.id not in self.connections:
+                self._probes[other.id] = asyncio.get_running_loop().create_task(self._probe(other))
 
     def set_members(self, others: Iterable[NodeConfig]) -> None:
         """Set the other nodes of the cluster: dial the new ones, and disconnect the removed ones."""
@@ -584,7 +587,7 @@ class Peers:
     async def _probe(self, other: NodeConfig) -> None:
         """Mark a peer as ``stopped`` if it refuses connections. Retry, as a process may close its listener last."""
         loop = asyncio.get_running_loop()
-        for _ in range(PROBE_ATTEMPTS):
+        for interval_s in PROBE_INTERVALS_S:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     transport, _ = await loop.create_connection(
@@ -592,12 +595,13 @@ class Peers:
                     )
             except ConnectionRefusedError:
                 self.stopped.add(other.id)
+                self.handler.on_peer_exited(other.id)
                 return
             except (OSError, TimeoutError) as error:
                 _log.debug("Cannot tell whether %s is running: %r", other.name, error)
             else:
                 transport.close()
-            await asyncio.sleep(REDIAL_INTERVAL_S)
+            await asyncio.sleep(interval_s)
 
     def _address_of(self, other: NodeConfig) -> str:
         return local_address(other.host) if other.host == self._me.host else other.host
@@ -676,7 +680,7 @@ class Peers:
                 if (
                     connection.silent_ticks <= CONNECTION_TIMEOUT_TICKS
                     and other is not None
-                    and other.host == self._me.host
+                    and not connection.via
                 ):
                     self._probes[connection.node] = asyncio.get_running_loop().create_task(self._probe(other))
             self._connection_down(connection)

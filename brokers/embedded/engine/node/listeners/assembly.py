@@ -55,6 +55,7 @@ class MessagingAssembly:
             local.me.id,
             lambda node, parts, address: peers.send(node, REPLY, parts, address),
             lease.is_current,
+            self.lost_nodes.is_silent,
         )
         alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
         backpressure = QueueBackpressure(cluster, queues, alarms, connections)

@@ -114,7 +114,7 @@ class NodeBroker:
         self._guard = cluster.guard
         self._now = scheduler.now
         self.refuses_clients_until = float("-inf")
-        self.requests = Requests(scheduler.running_time, isolation.should_refuse_requests)
+        self.requests = Requests(scheduler.running_time, isolation.should_refuse_requests, isolation.grace_s)
         self.connections = connections
         """Open connections and their IDs."""
         self.flow = clients.flow

@@ -28,7 +28,7 @@ class AckTimeouts:
     """Checks the channels of each connection for overdue acknowledgements."""
 
     def __init__(self, scheduler: Scheduler, queues: Queues, sockets: ClientSockets) -> None:
-        self._now = scheduler.now
+        self._now = scheduler.running_time  # The acks that arrive during a pause of this node are not late.
         self._queues = queues
         self._default_timeout_ms = env.MQ_CONSUMER_TIMEOUT
         sockets.checks.append(

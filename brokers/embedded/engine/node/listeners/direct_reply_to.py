@@ -9,7 +9,6 @@ channel from any node. Replies are not stored: a reply whose channel is gone is 
 from __future__ import annotations
 
 import secrets
-from collections import deque
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from struct import Struct
@@ -30,7 +29,7 @@ REPLY, EXISTS_QUERY, EXISTS_RESULT = 0, 1, 2
 
 MAX_PENDING_QUERIES = 1024
 MAX_HELD_BYTES = 16 << 20
-"""Limit of the replies held while the node's permissions are not current. Further replies are dropped."""
+"""Limit of the replies that wait for their destination. Further replies are dropped."""
 
 _REPLY_HEADER = Struct(">BHHI")
 _QUERY_HEADER = Struct(">BQH")
@@ -58,7 +57,8 @@ class DirectReplies:
 
     ``send(node, parts, address)`` sends a frame to a peer, in order with the other frames for that address,
     and returns False if the peer is unreachable. Replies are held while ``is_current()`` is false, because
-    the node may have missed a revocation.
+    the node may have missed a revocation. The replies for a peer are held while ``is_silent(node)``: it may be
+    paused, and its clients may still wait for them.
     """
 
     def __init__(
@@ -66,9 +66,11 @@ class DirectReplies:
         me: int,
         send: Callable[[int, Sequence[bytes], str], bool],
         is_current: Callable[[], bool] = lambda: True,
+        is_silent: Callable[[int], bool] = lambda node: False,
     ) -> None:
         self._is_current = is_current
-        self._held: deque[tuple[str, bytes, bytes, bytes]] = deque()
+        self._is_silent = is_silent
+        self._held: dict[int, list[tuple[str, bytes, bytes, bytes]]] = {}
         self._held_bytes = 0
         self._me = me
         self._send = send
@@ -143,32 +145,32 @@ class DirectReplies:
     def deliver(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
         """Deliver a reply to the channel that has ``address``, if there is one."""
         node = _node_of(address)
-        if node == self._me:
-            if self._is_current():
-                self._send_held()
-                self._send_to_consumer(address, route, header, body)
-            elif self._held_bytes < MAX_HELD_BYTES:
-                self._held.append((address, route, header, body))
-                self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
-        elif node is not None:
+        if node is None:
+            return
+        if self._can_send_to(node):
+            if self._held:
+                self.resume_deliveries()
+            self._send_reply(node, address, route, header, body)
+        elif self._held_bytes < MAX_HELD_BYTES:
+            self._held.setdefault(node, []).append((address, route, header, body))
+            self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
+
+    def _can_send_to(self, node: int) -> bool:
+        return self._is_current() if node == self._me else not self._is_silent(node)
+
+    def resume_deliveries(self) -> None:
+        """Send the held replies that need not wait any longer. Called on every tick."""
+        for node in list(filter(self._can_send_to, self._held)):
+            for address, route, header, body in self._held.pop(node):
+                self._held_bytes -= ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
+                self._send_reply(node, address, route, header, body)
+
+    def _send_reply(self, node: int, address: str, route: bytes, header: bytes, body: bytes) -> None:
+        if node != self._me:
             raw = address.encode()
             head = _REPLY_HEADER.pack(REPLY, len(raw), len(route), len(header))
             self._send(node, [head + raw + route + header, body], address)
-
-    def resume_deliveries(self) -> None:
-        """Deliver the replies that were held while this node's permissions may have been outdated.
-
-        Called every tick.
-        """
-        if self._held and self._is_current():
-            self._send_held()
-
-    def _send_held(self) -> None:
-        self._held_bytes = 0
-        while self._held:
-            self._send_to_consumer(*self._held.popleft())
-
-    def _send_to_consumer(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
+            return
         consumer = self._consumers.get(address)
         if consumer is not None and consumer.channel.connection.can_deliver:
             consumer.send([(0, False, route, header, body)])  # Prefetch limits do not apply to replies.

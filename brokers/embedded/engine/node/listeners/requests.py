@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
+from brokers.embedded.engine.core.client import ClientChannel
 from brokers.embedded.engine.core.lease import MAX_EFFECT_DELAY_S
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
@@ -93,6 +94,7 @@ class Request:
         "dependency",
         "failure",
         "fall_back",
+        "grace_s",
         "is_nowait",
         "last_sent_at",
         "on_end",
@@ -116,6 +118,8 @@ class Request:
         """The vhost and name of the queue or exchange that the request declares or binds, if it exists."""
         self.is_nowait = is_nowait
         self.started_at = now
+        self.grace_s = 0.0
+        """The additional time that the request waits without a leader."""
         self.deadline = inf
         self.dependency: Dependency | None = None
         self.fall_back: Callable[[float], None] | None = None
@@ -187,11 +191,17 @@ class Request:
 class Requests:
     """The pending requests of a node.
 
-    ``clock()`` excludes time during which the process was paused. ``is_isolated()`` means that the node has had no
-    majority for so long that requests should fail without waiting for their timeout.
+    ``clock()`` excludes time during which the process was paused. ``is_isolated(grace_s)`` means that the node has
+    had no majority for so long that requests should fail without waiting for their timeout.
+
+    A timeout closes an application's connection, so its requests wait ``grace_s`` longer than those of operators.
+    They then outlast any node that is only paused.
     """
 
-    def __init__(self, clock: Callable[[], float], is_isolated: Callable[[], bool]) -> None:
+    def __init__(
+        self, clock: Callable[[], float], is_isolated: Callable[[float], bool], grace_s: float = 0.0
+    ) -> None:
+        self._grace_s = grace_s
         self._clock = clock
         self._is_isolated = is_isolated
         self._pending: dict[Request, None] = {}
@@ -199,12 +209,15 @@ class Requests:
         self._deferred: dict[Request, tuple[Callable[[], bool], Callable[[], None]]] = {}
         self._check_at = 0.0
 
-    def start(self, done: Callable[..., None], owner: Hashable = None, *, is_nowait: bool = False) -> Request:
+    def start(
+        self, done: Callable[..., None], owner: ClientChannel | None = None, *, is_nowait: bool = False
+    ) -> Request:
         """Register a request. ``owner`` is its channel, which has at most one request at a time."""
         request = Request(self, owner, done, self._clock(), is_nowait=is_nowait)
         self._pending[request] = None
         if owner is not None:
             self._by_owner[owner] = request
+            request.grace_s = 0.0 if owner.connection.is_direct else self._grace_s
         return request
 
     def remove(self, request: Request) -> None:
@@ -232,9 +245,8 @@ class Requests:
         now = self._clock()
         if now >= self._check_at:
             self._check_at = now + TIMEOUT_CHECK_INTERVAL_S
-            is_isolated = self._is_isolated()
             for request in list(self._pending):
-                self._check_timeout(request, now, is_isolated=is_isolated)
+                self._check_timeout(request, now, is_isolated=self._is_isolated(request.grace_s))
         self.resume()
 
     def resume(self) -> None:
@@ -253,7 +265,9 @@ class Requests:
         if request.fall_back is not None:
             request.step(request.fall_back)(now - request.started_at)
         if request.failure is None and request.dependency is not None:
-            reason = _timeout_reason(request.dependency, now - request.started_at, is_isolated=is_isolated)
+            reason = _timeout_reason(
+                request.dependency, now - request.started_at, request.grace_s, is_isolated=is_isolated
+            )
             if reason:
                 request.withdraw()
                 request.failure = _build_error(
@@ -300,21 +314,21 @@ class PendingCleanups:
             done()
 
 
-def _timeout_reason(dependency: Dependency, waited_s: float, *, is_isolated: bool) -> str:
+def _timeout_reason(dependency: Dependency, waited_s: float, grace_s: float, *, is_isolated: bool) -> str:
     """Return why a request fails now, or an empty string if it may wait longer."""
-    name = dependency.name
+    name, timeout_s = dependency.name, NO_LEADER_TIMEOUT_S + grace_s
     if dependency.has_leader():
         if waited_s >= LEADER_TIMEOUT_S:
             return f"{name} has a leader, which has not answered for {LEADER_TIMEOUT_S:g} s; check the nodes' disks"
     elif is_isolated:
         return f"{name} is unavailable: this node cannot reach a majority of the cluster; try another node"
-    elif waited_s >= NO_LEADER_TIMEOUT_S and dependency.needs_topology:
+    elif waited_s >= timeout_s and dependency.needs_topology:
         return (
-            f"{name} is unavailable: no majority has confirmed the topology for {NO_LEADER_TIMEOUT_S:g} s; "
+            f"{name} is unavailable: no majority has confirmed the topology for {timeout_s:g} s; "
             "check the network and the nodes' disks"
         )
-    elif waited_s >= NO_LEADER_TIMEOUT_S:
-        return f"{name} has had no leader for {NO_LEADER_TIMEOUT_S:g} s: a majority of its replicas is unreachable"
+    elif waited_s >= timeout_s:
+        return f"{name} has had no leader for {timeout_s:g} s: a majority of its replicas is unreachable"
     return ""
 
 

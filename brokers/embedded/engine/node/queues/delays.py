@@ -127,6 +127,7 @@ class DelayReleaser:
         )
         self._backoff = backoff
         self._paused_until = self._restricted_until = 0
+        self._unconfirmed_since: int | None = None
 
     def turn(
         self, clock: Callable[[], float], deadline: float, schedule_size: int = MAX_SCHEDULE_SIZE
@@ -134,7 +135,13 @@ class DelayReleaser:
         """Schedule new messages and release due ones until ``deadline``. Return whether work remains."""
         if self.leader.is_read_only or self._queues.leaders.is_held(self._info.group):
             return False
-        if not self._queues.leaders.can_route() or not self._queues.leaders.confirm_leadership(self._replica):
+        leaders, since = self._queues.leaders, self._unconfirmed_since
+        self._unconfirmed_since = None
+        if not leaders.can_route():
+            return False
+        since = leaders.suspicion_count() if since is None else since
+        if not leaders.confirm_leadership(self._replica, since):
+            self._unconfirmed_since = since
             return False
         now = self._replica.clock()
         if self._schedule.needs_rescan(now):

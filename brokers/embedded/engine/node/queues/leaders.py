@@ -17,7 +17,7 @@ from brokers.embedded.engine.control.rows import LeaderChange
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
-from brokers.embedded.engine.core.queue.entries import EntryLost
+from brokers.embedded.engine.core.queue.entries import CONSUMER_NODES, SINCE_FORMATS, EntryLost
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 
 GROWTH_CHECK_BYTES: Final = 1 << 20
+REPORT_TIMEOUT_MS: Final = 2000
+"""A new leader waits this long for the report of a node that is slow but not silent."""
 
 _log = logging.getLogger(__name__)
 
@@ -137,7 +139,7 @@ class Leaders:
 
     def _find_state(self, leader: QueueLeader) -> LeaderState:
         """Return the state of a leader that has just run with current settings."""
-        if leader.attachments.awaited_nodes:
+        if leader.attachments.awaited_nodes or leader.attachments.is_reserved:
             return LeaderState.AWAITING_CONSUMERS
         if self.is_held(leader.group):
             return LeaderState.AWAITING_STANDBY
@@ -158,11 +160,13 @@ class Leaders:
             for replica in by_state[LeaderState.AWAITING_STANDBY].values():
                 self.schedule(replica)
         for replica in by_state[LeaderState.AWAITING_CONSUMERS].values():
-            if (leader := replica.leader) is not None:
-                for node in tuple(leader.attachments.awaited_nodes):
-                    if node != self._me and not self._replication.multi.is_peer_alive(node):
-                        leader.attachments.stop_waiting_for(node)
-                        self.schedule(replica)
+            if (leader := replica.leader) is not None and leader.attachments.awaited_nodes:
+                late = leader.attachments.awaited_nodes - {self._me}
+                if self._clock() < replica.leader_started_at + REPORT_TIMEOUT_MS:
+                    late = {node for node in late if not self._replication.multi.is_peer_alive(node)}
+                if late:
+                    leader.attachments.proceed_without(late)
+                    self.schedule(replica)
 
     def is_held(self, group: int) -> bool:
         """Return whether a leader must wait because the standby may have taken over."""
@@ -180,9 +184,13 @@ class Leaders:
         is_stopping = self._local.draining or self._guard.site.role == "draining"
         return self._lease.is_valid() and not is_stopping and not self._guard.is_lag_exceeded()
 
-    def confirm_leadership(self, replica: QueueReplica) -> bool:
-        """Return whether this node's leadership is confirmed. If it is not, start a confirmation."""
-        if replica.leader is None or replica.leader.confirm_leadership(self._replication.suspicion_count()):
+    def suspicion_count(self) -> int:
+        """Return the value of ``since`` for the calls of ``confirm_leadership`` for work that begins now."""
+        return self._replication.suspicion_count()
+
+    def confirm_leadership(self, replica: QueueReplica, since: int) -> bool:
+        """Return whether this node has led the queue at or after ``since``. If that is unknown, start a check."""
+        if replica.leader is None or replica.leader.leadership.confirm(since):
             return replica.leader is not None
         self.schedule(replica)
         return False
@@ -328,13 +336,14 @@ class Leaders:
             self.schedule(replica)
 
     def peer_down(self, node: int) -> None:
+        """Suspend the consumers of a disconnected peer."""
         for replica, leader in self.all():
             with self.fences.guard(replica.group):
                 leader.node_down(node)
             self.schedule(replica)
 
     def peer_lost(self, node: int) -> None:
-        """Stop waiting for the consumers of a node that has been unreachable for too long."""
+        """Requeue the messages of a node that has exited, or that must have closed its clients' connections."""
         for replica, leader in self.all():
             with self.fences.guard(replica.group):
                 leader.node_lost(node)
@@ -419,10 +428,12 @@ class Leaders:
 
     def _pump(self, replica: QueueReplica, leader: QueueLeader, now: int) -> bool:
         """Let a leader deliver messages and publish dead letters. Return whether work remains."""
+        if not leader.consumer_nodes.is_recording and isinstance(replica, DurableReplica):
+            leader.consumer_nodes.is_recording = self._peers.format >= SINCE_FORMATS[CONSUMER_NODES]
         has_more = leader.pump(now, self._suspicion_count)
         if (
             leader.limits.has_dead_letters
-            and leader.leadership.is_confirmed
+            and leader.can_forward
             and not self.is_held(replica.group)
             and self.can_route()
         ):

@@ -143,7 +143,7 @@ class Queues(QueueRegistry):
         """True if ``_proxies_with_held_deliveries`` is not empty. It saves a call in every turn."""
         self._proxies_awaiting_admission: list[QueueProxy] = []
         self._throttled_by_peer: dict[int, set[int]] = {}
-        """The local groups that have more to deliver, by backlogged peer."""
+        """The local groups that have more to deliver, by silent or backlogged peer."""
         self.max_delivery_bytes: dict[tuple[int, str], int] = {}
         """The peers' values of ``VhostUsage.max_delivery_bytes``, by node and virtual host."""
         cluster.scheduler.add_work_source(self.has_work)
@@ -430,7 +430,7 @@ class Queues(QueueRegistry):
         info = self._metadata.state.by_group.get(replica.group)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
         leader.publishes.traffic = self.traffic
-        leader.attachments.unreported_nodes = self._unreachable_nodes()
+        leader.attachments.proceed_without(self._unreachable_nodes())
         leader.compactor.try_reserve = self.publish_backlog.try_reserve
         leader.dispatcher.consumers.can_send_to = partial(
             self._can_deliver_to, replica, info.vhost if info else ""
@@ -459,15 +459,19 @@ class Queues(QueueRegistry):
         elif self.max_delivery_bytes:
             max_bytes = self.max_delivery_bytes.get((node, vhost), UNLIMITED)
         is_full = max_bytes == NO_DELIVERIES or (is_large and state.bytes > state.messages * max_bytes)
-        if not is_full and (node == self._me or not self._peers.is_backlogged(node, DELIVERY)):
+        if not is_full and (node == self._me or self._is_peer_ready(node)):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(replica.group)
         return False
 
+    def _is_peer_ready(self, node: int) -> bool:
+        # A silent node would keep the messages for as long as it is paused.
+        return self._replication.multi.is_peer_alive(node) and not self._peers.is_backlogged(node, DELIVERY)
+
     def resume_throttled(self) -> None:
-        """Resume deliveries to the peers whose backlog has drained."""
+        """Resume deliveries to the peers that respond again, or whose backlog has drained."""
         for node in [
-            node for node in self._throttled_by_peer if not self._peers.is_backlogged(node, DELIVERY)
+            node for node in self._throttled_by_peer if node == self._me or self._is_peer_ready(node)
         ]:
             for group in self._throttled_by_peer.pop(node):
                 replica = self.replicas.get(group)
@@ -509,10 +513,7 @@ class Queues(QueueRegistry):
     # -- peers ----------------------------------------------------------------------------------------
 
     def peer_down(self, node: int, *, is_rerouted: bool = False) -> None:
-        """Handle a peer's disconnect.
-
-        If ``is_rerouted`` (already reconnected), its consumers keep their messages.
-        """
+        """Handle a peer's disconnect. If ``is_rerouted``, it has already reconnected."""
         if not is_rerouted:
             self.leaders.peer_down(node)
         for proxy in self.proxies.values():

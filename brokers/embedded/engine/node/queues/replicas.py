@@ -108,6 +108,7 @@ class QueueReplica:
         self.clock = clock
         self.leader: QueueLeader | None = None
         self.leader_state = LeaderState.STOPPED
+        self.leader_started_at = 0
         self.term = 0
         self.suspicion_count = 0
         """The value of ``MultiRaft.suspicion_count`` when this node's term as leader began."""
@@ -240,10 +241,10 @@ class QueueReplica:
         """Create and return the queue's leader for ``term``."""
         last_term, restarts = self._last_leadership
         self._last_leadership = (term, restarts + 1 if last_term == term else 0)
-        self.term = term
+        self.term, self.leader_started_at = term, self.clock()
         self.message_counts = MessageCounts()
         self.leader = leader_type(
-            *(self.group, term, self.state, nodes, self.read, settings, self.clock()),
+            *(self.group, term, self.state, nodes, self.read, settings, self.leader_started_at),
             restart_count=self._last_leadership[1],
             unjournaled=self.unjournaled,
         )

@@ -1,0 +1,170 @@
+"""A message stays with a consumer whose node is silent, also if the queue's leader changes meanwhile."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from brokers.embedded.engine.core.amqp.consumer import Consumer
+from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
+from brokers.embedded.engine.core.extensions import RECIPIENT
+from brokers.embedded.engine.core.mqtt.recipients import Recipients
+from brokers.embedded.engine.core.queue.empty_check import EmptyCheck
+from brokers.embedded.engine.core.queue.entries import ConsumerNodesRecord
+from brokers.embedded.engine.core.queue.settings import QueueSettings
+from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.consumer_nodes import REMOVAL_DELAY_MS
+from tests.unit.engine.queue_protocol.test_confirmation import commit
+from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
+from tests.unit.engine.queue_protocol.test_partitions import Queue, ignore
+
+with_either_leader = pytest.mark.parametrize("has_new_leader", [False, True])
+
+
+class RecordingQueue(Queue):
+    is_recording = True
+
+    def run_leader(self) -> bool:
+        leader = self.current
+        leader.consumer_nodes.is_recording = self.is_recording
+        leader.pump(self.now)
+        entry_count, messages = commit(self, leader), leader.outbox.take()
+        self.wire.extend((1, node, message) for node, message in messages)
+        return bool(entry_count or messages)
+
+    def silence(self, node: int, has_new_leader: bool = True) -> None:
+        if has_new_leader:
+            self.state = QueueState.load(self.state.dump())
+            self.elect(1)
+            self.current.limits.configure(self.settings)
+            self.current.outbox.messages = [hello for hello in self.current.outbox.take() if hello[0] != node]
+        self.cut(node)
+
+    def lose(self, node: int) -> None:
+        self.current.node_lost(node)
+        self.settle()
+
+
+@with_either_leader
+@pytest.mark.parametrize("is_recording", [True, False], ids=["current-format", "upgrading"])
+@pytest.mark.parametrize("outcome", ["holds", "acks", "leaves", "is-lost"])
+def test_a_message_is_requeued_only_when_its_consumer_is_gone(
+    outcome: str, is_recording: bool, has_new_leader: bool
+) -> None:
+    queue = RecordingQueue()
+    queue.is_recording = is_recording
+    paused = queue.consume(2)
+    queue.publish()
+    other = queue.consume(3)
+    queue.silence(2, has_new_leader)
+    queue.publish()
+    queue.publish()
+    assert other.held == [1, 2]
+    if outcome == "acks":
+        queue.acknowledge(2, paused)
+    elif outcome == "leaves":
+        queue.proxies[2].consumers.release(cast(Consumer, paused))
+    (queue.lose if outcome == "is-lost" else queue.heal)(2)
+    assert other.held == ([1, 2] if outcome in ("holds", "acks") else [1, 2, 0])
+    assert len(paused.received) == 1
+    assert not queue.state.counts, "the return must use no delivery attempt"
+    assert not queue.current.dispatcher.in_doubt
+
+
+def test_a_silent_node_without_consumers_delays_no_message() -> None:
+    queue = RecordingQueue()
+    former = queue.consume(2)
+    queue.publish()
+    queue.proxies[2].consumers.release(cast(Consumer, former))
+    queue.settle()
+    queue.now += REMOVAL_DELAY_MS
+    queue.settle()
+    assert queue.state.consumer_nodes == ConsumerNodesRecord(frozenset(), False)
+    queue.silence(2)
+    assert queue.consume(3).held == [0]
+
+
+def test_a_node_gets_no_message_before_the_log_names_it() -> None:
+    queue = RecordingQueue()
+    first = queue.consume(2)
+    queue.publish()
+    queue.proxies[2].consumers.release(cast(Consumer, first))
+    queue.settle()
+    queue.current.receive(3, m.Get(GROUP, 7, False))
+    queue.current.pump()
+    assert not queue.current.outbox.take()
+    commit(queue, queue.current)
+    queue.current.pump()
+    assert [type(message) for _, message in queue.current.outbox.take()] == [m.GetResponse]
+
+
+@with_either_leader
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_single_active_consumer_stays_active_until_its_node_is_lost(
+    is_lost: bool, has_new_leader: bool
+) -> None:
+    queue = RecordingQueue(QueueSettings(single_active=True))
+    active, waiting = queue.consume(2), queue.consume(3)
+    queue.publish()
+    queue.silence(2, has_new_leader)
+    queue.publish()
+    assert queue.current.attachments.is_reserved
+    (queue.lose if is_lost else queue.heal)(2)
+    assert (active.held, waiting.held) == (([0], [0, 1]) if is_lost else ([0, 1], []))
+
+
+@with_either_leader
+def test_a_silent_waiting_consumer_does_not_delay_the_active_one(has_new_leader: bool) -> None:
+    queue = RecordingQueue(QueueSettings(single_active=True))
+    active, _ = queue.consume(2), queue.consume(3)
+    queue.silence(3, has_new_leader)
+    queue.publish()
+    assert active.held == [0]
+
+
+@with_either_leader
+@pytest.mark.parametrize("exclusive", [(True, True), (True, False), (False, True)])
+def test_no_exclusive_conflict_displaces_a_silent_consumer(
+    exclusive: tuple[bool, bool], has_new_leader: bool
+) -> None:
+    queue = RecordingQueue()
+    owner = queue.consume(2, exclusive=exclusive[0])
+    queue.silence(2, has_new_leader)
+    newcomer = queue.consume(3, exclusive=exclusive[1])
+    queue.publish()
+    queue.heal(2)
+    assert (owner.is_revoked, owner.held, newcomer.in_use) == (False, [0], True)
+
+
+@pytest.mark.parametrize(("if_unused", "if_empty"), [(True, EmptyCheck.NONE), (False, EmptyCheck.READY)])
+def test_a_queue_with_messages_in_doubt_is_neither_unused_nor_empty(
+    if_unused: bool, if_empty: EmptyCheck
+) -> None:
+    queue = RecordingQueue()
+    queue.consume(2)
+    queue.publish()
+    queue.silence(2)
+    queue.proxies[3].requests.close(if_unused, if_empty, ignore)
+    queue.settle()
+    assert not queue.current.commands.closed
+
+
+@with_either_leader
+@pytest.mark.parametrize(("recipient", "expected"), [("session", [0, 1]), ("$share/workers/jobs", [1])])
+def test_an_mqtt_session_resumes_elsewhere_but_a_shared_subscription_repeats_nothing(
+    recipient: str, expected: list[int], has_new_leader: bool
+) -> None:
+    queue = RecordingQueue(QueueSettings(recipient_index=Recipients))
+    header = encode_header(BasicProperties(headers={RECIPIENT: recipient}), 1)
+    for node in (2, 3):
+        consumer = FakeConsumer(arguments={RECIPIENT: recipient})
+        queue.proxies[node].consumers.attach(cast(Consumer, consumer), 1, ignore)
+        queue.proxies[1].publishes.add(Confirms(), 1, b"\0\1q", header, b"x")
+        queue.settle()
+        if node == 2:
+            queue.silence(2, has_new_leader)
+    assert consumer.held == expected
+    queue.lose(2)
+    assert sorted(consumer.held) == [0, 1]
