@@ -106,6 +106,8 @@ def run_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace, 
     from tests.sim.system.history.nemesis import SCENARIOS
     from tests.sim.system.mqtt import runner as mqtt
 
+    # The outages of these scenarios exceed this timeout. The other workloads use the default.
+    os.environ["MQ_ISOLATION_TIMEOUT"] = "9"
     is_mqtt = options.workload == "mqtt"
     run_workload, scenarios = (mqtt.run_seed, mqtt.SCENARIOS) if is_mqtt else (history.run_seed, SCENARIOS)
     min_nodes = {name: 5 if scenario.needs_five_nodes else 3 for name, scenario in scenarios.items()}

@@ -107,10 +107,10 @@ class FlappingLinksMachine(RuleBasedStateMachine):
     def abort_transfer(self) -> None:
         self.world.abort_transfer()
 
-    @rule(node=st.sampled_from(NODES))
-    def flap(self, node: int) -> None:
+    @rule(node=st.sampled_from(NODES), is_lost=st.booleans())
+    def flap(self, node: int, is_lost: bool) -> None:
         if node != self.world.leader_node:
-            self.world.flap(node)
+            self.world.flap(node, is_lost=is_lost)
 
     @invariant()
     def at_most_one_delivery_is_not_flagged_redelivered(self) -> None:

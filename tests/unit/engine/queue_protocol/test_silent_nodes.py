@@ -138,7 +138,9 @@ def test_no_exclusive_conflict_displaces_a_silent_consumer(
     assert (owner.is_revoked, owner.held, newcomer.in_use) == (False, [0], True)
 
 
-@pytest.mark.parametrize(("if_unused", "if_empty"), [(True, EmptyCheck.NONE), (False, EmptyCheck.READY)])
+@pytest.mark.parametrize(
+    ("if_unused", "if_empty"), [(True, EmptyCheck.NONE), (False, EmptyCheck.EXCEPT_UNACKED)]
+)
 def test_a_queue_with_messages_in_doubt_is_neither_unused_nor_empty(
     if_unused: bool, if_empty: EmptyCheck
 ) -> None:
