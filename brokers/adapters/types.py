@@ -152,7 +152,9 @@ class Queue(rows.Queue):
 
     @property
     def display_state(self) -> str:
-        """The ``state``, or the strictest restriction on the deliveries of a running queue."""
+        """The ``state``, the leader's wait, or the strictest restriction on the deliveries of a running queue."""
+        if self.waiting_for and self.state in ("running", "electing"):
+            return "leader-waiting"
         if self.gate is None or self.state != "running":
             return self.state
         if self.is_paused:

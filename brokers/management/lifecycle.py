@@ -26,7 +26,7 @@ def add_subcommands(subcommands: Subcommands) -> None:
         "probe",
         choices=("live", "serving", "ready"),
         help="live: running, or waiting for other machines; serving: serving clients; "
-        "ready: serving clients, and no node reports data loss",
+        "ready: serving clients, and no node reports data loss or waits for the standby",
     )
     prepare = subcommands.add(
         "prepare-stop",
@@ -51,7 +51,9 @@ def run(home: Path, options: Mapping[str, Any]) -> int:
         probe = options["probe"]
         try:
             print(
-                check_live(home) if probe == "live" else check_ready(home, allow_data_loss=probe == "serving")
+                check_live(home)
+                if probe == "live"
+                else check_ready(home, is_serving_enough=probe == "serving")
             )
         except Unhealthy as error:
             return _fail(f"not {probe}: {error}")

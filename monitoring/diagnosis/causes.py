@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import median_low
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 from brokers.adapters.interfaces.clients import SLOW_AFTER_S, STUCK_AFTER_S, Consumer
 from brokers.adapters.types import DiscardReason, Queue
@@ -25,6 +25,7 @@ Cause = Literal[
     "none", "unknown", "draining", "paused", "breaker_open", "rate_limit", "no_consumers", "redelivery_loop",
     "blocked_group", "stuck_consumer", "publish_rise", "low_prefetch", "too_few_consumers", "idle_consumers",
     "retry_loop", "discarding", "delayed", "parked", "polled", "dead_letters_held",
+    "awaiting_standby", "awaiting_metadata", "awaiting_log", "awaiting_consumers",
 ]  # fmt: skip
 
 RECENT_S: Final = 60
@@ -117,6 +118,9 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
 
     ``consumers`` is None if they could not be listed.
     """
+    if wait := next((name for name in get_args(Cause) if name == f"awaiting_{queue.waiting_for}"), None):
+        # The site's own alert covers all queues that wait for the standby.
+        return Diagnosis(wait, at, wait != "awaiting_standby", ready=queue.ready, consumers=queue.consumers)
     if not queue.led or queue.messages is None:
         return Diagnosis("unknown", at)
     active = [consumer for consumer in consumers or () if consumer.active]

@@ -83,6 +83,22 @@ _TEXTS: Final[Mapping[Cause, tuple[str, str, tuple[str, str] | None]]] = {
         _("Dead letters reach no queue and stay in this one."),
         _("Declare the dead letter exchange and bind a queue to it."), None,
     ),
+    "awaiting_standby": (
+        _("The queue waits for the standby site, which may have taken over."),
+        _("Restore the standby. If it is lost and was not promoted, run 'mqconsole standby continue-alone'."), None,
+    ),
+    "awaiting_metadata": (
+        _("The leader waits for the current policies and bindings."),
+        _("Check that the leader's node can reach a majority of the nodes."), None,
+    ),
+    "awaiting_log": (
+        _("The leader waits for its log to be committed."),
+        _("Check the disks and the network of the queue's replicas."), None,
+    ),
+    "awaiting_consumers": (
+        _("Deliveries wait for a node that may have the single active or exclusive consumer."),
+        _("Restore the node that does not respond, or wait for MQ_ISOLATION_TIMEOUT to pass."), None,
+    ),
     "delayed": (_("This is a delay queue. Messages wait until they expire into another queue."), "", None),
     "parked": (_("This queue retains dead letters for inspection."), "", None),
     "polled": (

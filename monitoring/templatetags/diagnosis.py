@@ -18,9 +18,10 @@ register = template.Library()
 @register.simple_tag
 def queue_diagnosis(page: BaseQueuePage, queue: Queue | None) -> Report | None:
     """Return the queue's diagnosis, or None if there is no backlog or another banner explains it."""
-    if queue is None or not queue.led or page.state.connection_error is not None:
+    if queue is None or not (queue.led or queue.waiting_for) or page.state.connection_error is not None:
         return None
-    if not (queue.messages or queue.discarded) or queue.is_paused or queue.is_breaker_open:
+    has_banner = queue.is_paused or queue.is_breaker_open
+    if not queue.waiting_for and (has_banner or not (queue.messages or queue.discarded)):
         return None
     result = page.query_cluster(("diagnosis-of", queue.key), lambda: list_consumers(page.cluster, queue))
     report = Report(diagnose_queue(page.cluster, queue, result["query_result"], time.time()))

@@ -122,6 +122,8 @@ class NodeDetail(ResponseSchema):
         description="Other machines can log in with the default guest user."
     )
     has_weak_cookie: bool | None = Field(description="The Erlang cookie is easy to guess.")
+    awaits_standby: bool | None = Field(description="It holds messages until the standby responds.")
+    waiting_leaders: dict[str, str] = Field(description="The other waits of its leaders, by Raft group.")
 
 
 class NodeList(ResponseSchema):
@@ -284,6 +286,7 @@ class QueueDetail(ResponseSchema):
     operator_policy: str | None
     dead_letter_exchange: str | None
     dead_letter_key: str | None
+    waiting_for: str | None = Field(description="Why the leader waits: standby, metadata, log or consumers.")
     blocked_targets: list[str] = Field(description="The full or fenced queues for which dead letters wait.")
     holds_unroutable: bool = Field(description="Whether the queue retains dead letters that match no queue.")
     message_ttl: int | None = Field(description="Milliseconds, set by argument or policy.")

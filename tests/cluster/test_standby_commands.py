@@ -9,10 +9,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pika
 import pytest
 from django.test import Client
@@ -119,6 +121,42 @@ def test_commands_pair_switch_over_and_promote(sites: tuple[Site, Site], db: Non
     export_audit_head()
     promotion = Event.objects.get(kind="standby.command-finished", subject__startswith="standby-promote")
     assert promotion.parsed_details["reason"] == "a flood"
+
+
+def test_restart_without_the_standby_is_reported_and_passes_the_probes(sites: tuple[Site, Site]) -> None:
+    east, west = sites
+    remedy = "standby continue-alone"
+    url = f"http://127.0.0.1:{east.management}/api"
+    with httpx.Client(base_url=url, auth=("guest", "guest"), timeout=WAIT_TIMEOUT_S, trust_env=False) as api:
+        api.put("queues/%2F/unused", json={"durable": True}).raise_for_status()
+        shovel = {"src-uri": "amqp://", "src-queue": "outbox", "dest-uri": "amqp://", "dest-queue": "work"}
+        api.put("parameters/shovel/%2F/out", json={"value": shovel}).raise_for_status()
+        west.run("standby", "follow", east.standby("invite")["invitation"])
+        west.run("cluster", "stop")
+        east.run("cluster", "stop")
+        east.run("cluster", "start")
+
+        for path in ("health/checks/alarms", "queues/%2F/unused", "shovels"):
+            until(partial(lambda path: remedy in api.get(path).text, path), f"{path} reports the wait")
+        assert api.get("health/checks/alarms").status_code == 503
+        status = east.run("cluster", "status", status=5)
+        assert ("Waiting for standby" in status.stdout, remedy in status.stderr) == (True, True)
+        assert remedy in east.run("cluster", "health", "ready", status=1).stderr
+        assert (east.home / "logs" / "node1.log").read_text().count(remedy) == 1
+        for probe in ("live", "serving"):
+            east.run("cluster", "health", probe)
+        for check in (
+            "active-site",
+            "local-alarms",
+            "virtual-hosts",
+            "is-in-service",
+            "ready-to-serve-clients",
+        ):
+            api.get(f"health/checks/{check}").raise_for_status()
+
+        east.run("standby", "continue-alone")
+        until(lambda: api.get("health/checks/alarms").is_success, "the health check passes")
+        until(lambda: "waiting_for" not in api.get("queues").text, "no queue waits")
 
 
 @pytest.mark.extended

@@ -7,6 +7,7 @@ from typing import Any
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NO_QUORUM, TIMEOUT, ControlError
 from brokers.embedded.engine.control.rows import EXPORTED_BOUNDS, Row, application_queues
+from brokers.embedded.engine.control.waits import WAIT_ADVICE
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
 from brokers.embedded.http_api.cluster_cache import QueueSample
 from brokers.embedded.http_api.field_tables import table_from_control
@@ -69,6 +70,8 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
     if declared["type"] == "quorum" and "delivery_limit" in declared:
         limit = declared["delivery_limit"]
         document["delivery_limit"] = "unlimited" if limit is None else limit
+    if reason := row.get("waiting_for"):
+        document |= {"waiting_for": reason, "waiting_advice": WAIT_ADVICE.get(reason, "")}
     if gate := row.get("gate"):
         document["delivery_gate"] = gate
     # As in RabbitMQ, the counts of an unavailable queue are omitted if they are unknown. They are not 0.

@@ -14,6 +14,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, parse_row
+from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.home import HomeLock, LockHolder
 from brokers.environment import env
@@ -50,11 +51,11 @@ def check_live(home: Path) -> str:
     return f"mqconsole {holder.command} is running"
 
 
-def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
+def check_ready(home: Path, *, is_serving_enough: bool = False) -> str:
     """Return a status line, or raise ``Unhealthy`` unless this machine's nodes serve clients and vote.
 
-    Data loss on any node also fails the check. Orchestrators pass ``allow_data_loss``, because a failed probe
-    takes a node's intact queues out of service, too.
+    Data loss or a wait for the standby on any node also fails the check. Orchestrators pass ``is_serving_enough``,
+    because a failed probe takes a node's working queues out of service, too.
 
     For a console without nodes, check its web server instead. It stays ready while the cluster is down, when
     operators need it most.
@@ -69,9 +70,11 @@ def check_ready(home: Path, *, allow_data_loss: bool = False) -> str:
             own_row = next((row for row in status["nodes"] if row["name"] == node.name), None)
             if own_row is None:
                 raise Unhealthy(f"{node.name} is not a member of the cluster")
-            if not allow_data_loss and (losses := describe_data_loss(status)):
+            if not is_serving_enough and (losses := describe_data_loss(status)):
                 raise Unhealthy("\n".join(losses))
             _require_serving(parse_row(Node, own_row))
+            if not is_serving_enough and any(row.get("awaits_standby") for row in status["nodes"]):
+                raise Unhealthy(SITE_HELD)
     except ConfigError as error:
         raise Unhealthy(_read_formation_status(home) or str(error)) from error
     except ControlError as error:

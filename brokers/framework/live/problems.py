@@ -42,6 +42,12 @@ def find_problems(state: State) -> list[Problem]:
     problems += [
         Problem(text, "nodes") for node in state.nodes.copy().values() for text in _node_problems(node)
     ]
+    if any(node.awaits_standby for node in state.nodes.copy().values()):
+        text = _(
+            "This site holds delayed messages, dead letters, links and MQTT wills until its standby responds. "
+            "If the standby is lost and was not promoted, run 'mqconsole standby continue-alone'."
+        )
+        problems.append(Problem(text, "standby"))
     restrictions = list_restrictions(state.nodes.copy().values())
     problems += [Problem(describe_restriction(item), "nodes") for item in restrictions[:MAX_NAMES]]
     if state.is_stale:

@@ -40,6 +40,7 @@ STATUS_STYLES: Final = {
     "protected": StatusStyle("good", "●", lazy("protected")),
     "needs-attention": StatusStyle("warn", "▲", lazy("needs attention")),
     "at-risk": StatusStyle("bad", "■", lazy("at risk")),
+    "leader-waiting": StatusStyle("warn", "◐", lazy("waiting")),
     "electing": StatusStyle("warn", "◐", lazy("electing")),
     "paused": StatusStyle("warn", "◐", lazy("paused")),
     "breaker-open": StatusStyle("bad", "■", lazy("breaker open")),

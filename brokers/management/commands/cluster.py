@@ -15,6 +15,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, application_queues, parse_row
+from brokers.embedded.engine.control.waits import SITE_HELD, WAIT_ADVICE
 from brokers.embedded.engine.credentials import Credential
 from brokers.embedded.engine.log_files import log_dir
 from brokers.embedded.supervisor import http_api
@@ -37,6 +38,8 @@ EXIT_NO_MAJORITY = 2
 """Exit status of ``status`` when nodes respond, but the cluster or a queue has no majority."""
 EXIT_DATA_LOSS = 4
 """Exit status of ``status`` when a replica needs a record that has no intact copy."""
+EXIT_AWAITING_STANDBY = 5
+"""Exit status of ``status`` when the primary holds messages until its standby responds."""
 
 
 class Command(StandaloneCommand):
@@ -53,7 +56,8 @@ class Command(StandaloneCommand):
             "status",
             "show the nodes and queues",
             f"Exits with status {EXIT_NO_MAJORITY} if the cluster or a queue has no majority, with status "
-            f"{EXIT_NOT_RUNNING} if no node responds, and with status {EXIT_DATA_LOSS} on data loss.",
+            f"{EXIT_NOT_RUNNING} if no node responds, with status {EXIT_DATA_LOSS} on data loss, and with status "
+            f"{EXIT_AWAITING_STANDBY} if the site waits for its standby.",
         )
         status.add_argument("--json", action="store_true", help="print the result as JSON")
 
@@ -255,6 +259,8 @@ class Command(StandaloneCommand):
             )
         if waiting:
             raise CommandError("The cluster is waiting for a majority.", returncode=EXIT_NO_MAJORITY)
+        if "awaits_standby" in state:
+            raise CommandError(SITE_HELD, returncode=EXIT_AWAITING_STANDBY)
 
 
 def _audit_removal(config: ClusterConfig, keep: Collection[str], state: str, nodes: Sequence[str]) -> None:
@@ -298,12 +304,16 @@ def _status_from_snapshot(snapshot: api.Snapshot) -> dict[str, Any]:
 
     user_queues = application_queues(snapshot)
     queues = select(user_queues, "vhost", "name", "leader", "replicas", "messages")
-    for queue in queues:
+    for queue, row in zip(queues, user_queues, strict=True):
         queue["replicas"] = select(queue["replicas"], "node", "role", "lag")
+        if reason := row.get("waiting_for"):
+            queue["waiting_for"] = reason
     nodes = [{**row, "state": parse_row(Node, row).status} for row in snapshot["nodes"]]
     state: dict[str, Any] = {"nodes": select(nodes, "name", "pid", "amqp", "state"), "queues": queues}
     if alarms := {row["name"]: row["alarms"] for row in snapshot["nodes"] if row.get("alarms")}:
         state["alarms"] = alarms
+    if any(row.get("awaits_standby") for row in snapshot["nodes"]):
+        state["awaits_standby"] = True
     if snapshot["site_role"] != "primary":
         state["site_role"] = snapshot["site_role"]
     state["format"] = snapshot["metadata"].get("format")
@@ -343,6 +353,8 @@ def _format_status(state: dict[str, Any]) -> list[str]:
             f"queue {queue['name']!r} in {queue['vhost']!r}: {count} messages, "
             f"leader {queue['leader'] or 'none'}; {replicas}"
         )
+        if reason := queue.get("waiting_for"):
+            lines.append(f"  Waiting for {reason}. {WAIT_ADVICE.get(reason, '')}")
     lines += [
         f"{link['node']} cannot reach {link['peer']} directly; {link['relay']} relays their traffic. "
         "Check the network between them."

@@ -320,7 +320,8 @@ _BUILTIN_RULES: Final = (
         "standby-disconnected", "cluster", "standby_connected", comparison="below", threshold=1, duration=30,
         keep_firing=30, severity="critical", name=_("No contact between the sites"),
         description=_("The other site is down or unreachable, so nothing is replicated."),
-        message=_("The primary and the standby are not in contact."),
+        message=_("The primary and the standby are not in contact. After a restart, the primary holds delayed "
+            "messages, dead letters, links and MQTT wills until contact or 'mqconsole standby continue-alone'."),
     ),
     _builtin(
         "standby-not-promotable", "cluster", "standby_promotable", comparison="below", threshold=1,

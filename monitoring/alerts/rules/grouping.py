@@ -58,8 +58,10 @@ _EFFECTS: Final[Mapping[tuple[str, str], _Effects]] = {
         (*_MEMBERSHIP, "health_checks_unreadable"), ("absence", "disk_free", "fsync_ms"), _ELECTION
     ),
     ("cluster", "site_fenced"): _Effects((*_STANDBY, "standby_connected")),
-    # A lag limit that stops the primary later is a new outage for its clients.
-    ("cluster", "standby_connected"): _Effects(_STANDBY, at_onset=("site_blocked",)),
+    # A lag limit or a restart that stops the primary later is a new outage for its clients.
+    ("cluster", "standby_connected"): _Effects(
+        _STANDBY, at_onset=("site_blocked", "shovels_down", "federation_links_down")
+    ),
     ("cluster", "site_blocked"): _Effects((*_STANDBY, *_STALL)),
     ("cluster", "standby_recovery_point_unknown"): _Effects(_STANDBY),
     ("cluster", "standby_recovery_point"): _Effects(("standby_promotable",)),

@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 import pytest
 
+from brokers.adapters.health import NOT_RUNNING, Health, Link
 from brokers.models import Cluster
 from monitoring.alerts import judgment
 from monitoring.alerts.descriptions import describe
@@ -14,6 +15,7 @@ from monitoring.diagnosis.causes import Diagnosis
 from monitoring.models import Alert, Notification, Rule
 from tests.console.alerts.test_evaluation import Clock, channel, clock, queued_notifications
 from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.console.fakes.standby import other_site, standby_site
 
 __all__ = ["channel", "clock"]
 
@@ -68,3 +70,16 @@ def test_held_dead_letters_notify(clock: Clock, fake: FakeCluster) -> None:
     clock.evaluate()
     clock.evaluate(200)
     assert "Dead letters reach no queue" in Notification.objects.get().payload["text"]
+
+
+@pytest.mark.usefixtures("channel")
+def test_a_restart_without_the_standby_notifies_once(clock: Clock, fake: FakeCluster) -> None:
+    lost = other_site(role="standby", is_connected=False)
+    fake.set_site(standby_site(role="primary", is_active=True, is_in_doubt=True, other_site=lost))
+    fake.health_report = Health(shovels=(Link("/", "out", "dynamic", NOT_RUNNING),))
+    fake.put(queue("outbox", messages=50, ready=50, consumers=0, waiting_for="standby"))
+    for seconds in (0, 40, 200, 900):
+        clock.evaluate(seconds)
+        Notification.objects.update(state=Notification.State.DELIVERED)
+    assert queued_notifications() == [("standby-disconnected", "", "firing")]
+    assert "standby continue-alone" in Notification.objects.get().payload["text"]

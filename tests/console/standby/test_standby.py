@@ -29,7 +29,7 @@ from monitoring.alerts.rules.evaluate import OpenAlerts, evaluate
 from mqconsole.accounts.models import User
 from mqconsole.audit.models import Event
 from tests.console.dialogs import confirm
-from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.standby import INVITATION, UNPAIRED, other_site, standby_site
 from tests.timeouts import until
 
@@ -321,3 +321,17 @@ def test_standby_alerts_on_its_replicas_but_not_on_its_backlog(row: Cluster, fak
     fake.set_site(standby_site())
     assert verdicts(row, "queue-without-consumers") == []
     assert verdicts(row, "queue-without-leader") == [True]
+
+
+def test_pages_report_waiting_leaders(row: Cluster, fake: FakeCluster, admin: Client) -> None:
+    fake.put(
+        node(1, awaits_standby=True),
+        queue("held", messages=0, ready=0, waiting_for="standby"),
+        queue("starting", leader=None, state="electing", waiting_for="log"),
+    )
+    for url, text in (
+        (reverse("overview", args=(row.slug,)), "standby continue-alone"),
+        (reverse("queue", args=(row.slug, "/", "held")), "standby continue-alone"),
+        (reverse("queue", args=(row.slug, "/", "starting")), 'data-cause="awaiting_log"'),
+    ):
+        assert text in admin.get(url).text, url

@@ -15,6 +15,7 @@ import msgspec
 
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
 from brokers.embedded.engine.control.open_literal import OpenLiteral
+from brokers.embedded.engine.control.waits import WaitReason
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 
@@ -300,6 +301,10 @@ class Node:
     """True if other machines can log in to this node as guest with the default password."""
     has_weak_cookie: bool | None = None
     """True if the node's join secret is an Erlang cookie that is easy to guess."""
+    awaits_standby: bool | None = None
+    """True if the node holds messages, links and wills, because the standby may have taken over."""
+    waiting_leaders: Mapping[str, WaitReason] = field(default_factory=dict)
+    """The other waits of its leaders, by Raft group. A leader that cannot start has no row to report them in."""
 
     @property
     def status(self) -> NodeStatus:
@@ -475,6 +480,8 @@ class Queue:
     histograms: Mapping[str, BucketCounts] = field(default_factory=dict)
     """The histograms of these four measures since the last leader change. An empty one is absent."""
     storage: QueueStorage | None = None
+    waiting_for: WaitReason | None = None
+    """The reason why the elected leader has been waiting for several seconds. It does not affect ``state``."""
 
     @classmethod
     def from_row(cls, row: Row) -> Self:

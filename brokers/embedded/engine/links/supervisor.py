@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Any, Final
 
 from brokers.embedded.engine.control.link_rows import LinkRow
+from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.engine.core.links.definitions import parse_link
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata import commands
@@ -174,6 +175,8 @@ class LinkSupervisor(LinkHost):
         is_on_demand = spec.group is not None and len(self._specs) > MAX_IDLE_LINKS
         if is_on_demand and not self.find_holder(spec.row.vhost, spec.key):
             return replace(spec.row, state="paused", error="the link connects when its queue has a consumer")
+        if self._guard.is_hold_reported:
+            return replace(spec.row, error=SITE_HELD)
         return replace(spec.row, state="starting") if self.is_active() else spec.row
 
     async def check_connections(self, parameter: Parameter) -> list[str]:

@@ -122,6 +122,8 @@ class ClusterRows(Component):
         self._quick_refreshed_at = 0.0
         self._sweep = Sweep(FULL_SCAN_PASSES, SCANNED_QUEUES_PER_PASS)
         self._fenced: set[int] = set()
+        self._waits: dict[int, str] = {}
+        """The ``waiting_leaders`` of all reachable nodes."""
         self._live_nodes: set[int] = set()
         """The reachable nodes at the time of the last comparison of all queues."""
         self._metadata_status: api.MetadataStatus = {}
@@ -320,6 +322,10 @@ class ClusterRows(Component):
         previously_fenced, self._fenced = self._fenced, queues.fences.groups
         dirty |= queues.changed_groups | previously_fenced | self._fenced
         queues.changed_groups.clear()
+        reports = (row.get("waiting_leaders", {}) for _, row in self._nodes.values())
+        waits = {int(group): reason for report in reports for group, reason in report.items()}
+        dirty.update(group for group, _ in waits.items() ^ self._waits.items())
+        self._waits = waits
         if live != self._live_nodes:
             self._live_nodes = live
             dirty.update(by_group, self._listed_queues)
@@ -417,13 +423,14 @@ class ClusterRows(Component):
         name, fences = self._directory.node_name, self._queues.fences
         fenced = fences.fenced_nodes(info.group)
         serving = names.difference(map(name, fenced))
+        wait = {"waiting_for": self._waits[info.group]} if info.group in self._waits else {}
         if (
             row is not None
             and _is_row_of(info, row)
             and row["leader"] in serving
             and self._still_leads(info.group, row)
         ):
-            return row
+            return row | wait if wait else row
         live_members = [node for node in info.members if node in live]
         state: QueueState = "electing" if len(live_members) > len(info.members) // 2 else "no-quorum"
         if fences.is_unavailable(info, live):
@@ -433,7 +440,7 @@ class ClusterRows(Component):
             for node in sorted(info.members)
         }
         fault = next(iter(fenced.values()), None)
-        return leaderless_row(info, state, roles, fault, row) | self._queue_rows.policy_fields(info)
+        return leaderless_row(info, state, roles, fault, row) | self._queue_rows.policy_fields(info) | wait
 
     def _still_leads(self, group: int, row: Row) -> bool:
         if row["leader"] == self._local.me.name:

@@ -205,6 +205,8 @@ class Statistics(Component):
             certificate_days=certificate_days,
             allows_remote_guest=guest_check is not None and guest_check.done() and guest_check.result(),
             has_weak_cookie=self._join_secret.is_weak,
+            awaits_standby=self._guard.is_hold_reported,
+            waiting_leaders=self._queues.leaders.report_waits(),
             version=__version__,
             alarms=tuple(sorted(self._alarms.active)),
             fenced=self._queues.fences.report(),

@@ -197,6 +197,7 @@ class QueueRows(Component):
         """The queues whose row could not be built. The error is logged only once."""
         self._sweep = Sweep(IDLE_REFRESH_PASSES, IDLE_ROWS_PER_PASS)
         self._live: list[tuple[int, bool]] = []
+        self._is_site_held = False
         self._fenced: set[int] = set()
         self.has_backlog = False
         """True if the last refresh could not handle all queues that were due."""
@@ -247,8 +248,8 @@ class QueueRows(Component):
         """Return the queues whose statistics may have changed."""
         dirty, multi = self._queues.stale_stats, self._replication.multi
         live = [(node, multi.is_peer_alive(node)) for node in self._directory.live_nodes()]
-        if live != self._live:
-            self._live = live
+        if live != self._live or self._guard.is_hold_reported != self._is_site_held:
+            self._live, self._is_site_held = live, self._guard.is_hold_reported
             dirty.update(self._stats)
         dirty |= self._fenced  # A fence may have been lifted.
         self._fenced = self._queues.fences.groups
@@ -399,6 +400,8 @@ class QueueRows(Component):
             unacked_bytes=dispatcher.held.size and dispatcher.unacked_bytes(),
             head_timestamp=stats.oldest[2] if stats.oldest else None,
         )
+        # An idle leader does not run, so its state does not show that the lag limit has stopped it.
+        is_held = self._is_site_held and self._queues.leaders.is_held(replica.group)
         row = row_of(
             Queue,
             **_static_fields(info),
@@ -415,6 +418,7 @@ class QueueRows(Component):
             leader=self._local.me.name,
             term=replica.term,
             state="running",
+            waiting_for="standby" if is_held else None,
             fault=next(iter(self._queues.fences.fenced_nodes(replica.group).values()), None),
             replicas=replicas,
             # Acknowledged messages whose settlement is still being committed are not counted. Messages that
@@ -576,6 +580,7 @@ def leaderless_row(
         **_static_fields(info),
         leader=None,
         state=state,
+        waiting_for=None,
         fault=fault,
         replicas=tuple(_replica(node, role) for node, role in replicas.items()),
         consumers=0,

@@ -13,9 +13,11 @@ serves the queues that clients use, because a primary without a lease has to ser
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from math import inf
 
+from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S, SITE_HELD
 from brokers.embedded.engine.core.metadata import site_pair
 from brokers.embedded.engine.core.metadata.events import Event, SiteChanged
 from brokers.embedded.engine.core.metadata.replicated_definitions import affects_standby
@@ -31,6 +33,8 @@ REFUSE_CLIENTS_AFTER_S = 60.0
 CHECKPOINT_INTERVAL_S = 5.0
 """The interval for sending link checkpoints to the standby. Each makes it read all definitions again."""
 
+_log = logging.getLogger(__name__)
+
 
 class SiteGuard:
     """This node's view of its site."""
@@ -41,6 +45,8 @@ class SiteGuard:
         """The time (``monotonic_s``) of this node's last poll that the standby has acknowledged."""
         self.knows_role = False
         """False from the start of the process until it is known that the other site has not taken over."""
+        self.is_hold_reported = False
+        self._held_since = inf
         self.contact: tuple[site_pair.SiteReport, float, str] | None = None
         """The last report of the other site, its time (``monotonic_s``), and the key of that site."""
         self.definitions_version = 0
@@ -96,6 +102,16 @@ class SiteGuard:
         if self.site.synced_at != self._last_progress[0]:
             self._last_progress = self.site.synced_at, monotonic_s()
         self._announce_checkpoints()
+
+    def report_hold(self, *, is_serving: bool) -> None:
+        """Report a hold that lasts. On a node that is starting or has no majority, the standby is not the cause."""
+        if not self.is_held() or not (is_serving or self.is_hold_reported):
+            self.is_hold_reported, self._held_since = False, inf
+        elif not self.is_hold_reported:
+            self._held_since = min(self._held_since, monotonic_s())
+            if monotonic_s() - self._held_since >= REPORT_WAIT_AFTER_S:
+                self.is_hold_reported = True
+                _log.warning(SITE_HELD)
 
     def _announce_checkpoints(self) -> None:
         count = self._metadata.state.checkpoint_count

@@ -12,6 +12,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.overview_rows import Listener
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import Node, Row, parse_row
+from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.http_api.errors import bad_request
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.listing import filter_by_pattern
@@ -40,8 +41,11 @@ def _failed(reason: str, **fields: object) -> Response:
 
 @routes.add("GET", "health/checks/alarms")
 def check_alarms(request: Request) -> Response:
-    """Check that no node has a resource alarm."""
-    return _check_alarms(request.cluster.call(api.GetOverview())["nodes"], "in the cluster")
+    """Check that no node has a resource alarm or waits for the standby. Probes use the checks of a single node."""
+    nodes = request.cluster.call(api.GetOverview())["nodes"]
+    if any(node.get("awaits_standby") for node in nodes) and not any(node["alarms"] for node in nodes):
+        return _failed(SITE_HELD, alarms=[])
+    return _check_alarms(nodes, "in the cluster")
 
 
 @routes.add("GET", "health/checks/local-alarms")

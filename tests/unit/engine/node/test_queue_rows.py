@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S
 from brokers.embedded.engine.core.amqp.methods import QueueDeclare
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.management import cluster_view, queue_stats
 from brokers.embedded.engine.management.queue_stats import QueueRows
+from brokers.embedded.engine.node import site_guard
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from brokers.embedded.engine.node_process import Node
 from tests.cluster.harness import free_base_port
@@ -148,6 +150,51 @@ def test_new_node_is_joining_until_it_runs_or_times_out(
             assert joining(seconds) == []
             states[3] = "down"
             assert joining(seconds) == []
+        await node.stop()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("reason", "state"),
+    [("standby", "running"), ("metadata", "running"), ("consumers", "running"), ("log", "electing")],
+)
+def test_only_a_lasting_wait_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str, state: str
+) -> None:
+    monkeypatch.setattr(queue_stats, "MIN_REFRESH_INTERVAL_S", 0)
+
+    async def run() -> None:
+        node = await node_with_queues(tmp_path, 1)
+        leaders, [replica] = node.queues.leaders, node.queues.replicas.values()
+        started_at, leader = node.clock.now(), replica.leader
+        assert leader is not None
+
+        def report(at_s: float) -> tuple[str, str | None]:
+            monkeypatch.setattr(leaders, "_clock", lambda: started_at + int(1000 * at_s))
+            monkeypatch.setattr(site_guard, "monotonic_s", lambda: at_s)
+            leaders._guard.report_hold(is_serving=True)
+            if reason != "standby":  # The lag limit also stops an idle leader.
+                leaders.schedule(replica)
+                leaders._run(replica, started_at)
+            node.view.refresh()
+            [row] = node.view.snapshot()["queues"]
+            return row["state"], row["waiting_for"]
+
+        assert report(0) == ("running", None)
+        with monkeypatch.context() as fault:
+            if reason == "standby":
+                fault.setattr(leaders._guard, "is_lag_exceeded", lambda: True)
+            elif reason == "metadata":
+                fault.setattr(leaders._registry.records[replica.group], "is_outdated", True)
+            elif reason == "consumers":
+                fault.setattr(leader.attachments, "awaited_nodes", {2})
+            else:
+                leaders.suspend(replica)
+            assert report(0) == report(REPORT_WAIT_AFTER_S - 0.1) == (state, None)
+            assert report(REPORT_WAIT_AFTER_S) == (state, reason)
+        leaders.resume_waiting()
+        assert report(REPORT_WAIT_AFTER_S) == ("running", None)
         await node.stop()
 
     asyncio.run(run())

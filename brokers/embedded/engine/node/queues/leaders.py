@@ -10,10 +10,12 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from heapq import heappop, heappush
+from itertools import islice
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from brokers.embedded.engine.control.rows import LeaderChange
+from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S, WaitReason
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 GROWTH_CHECK_BYTES: Final = 1 << 20
 REPORT_TIMEOUT_MS: Final = 2000
 """A new leader waits this long for the report of a node that is slow but not silent."""
+MAX_REPORTED_WAITS: Final = 1000
 
 _log = logging.getLogger(__name__)
 
@@ -132,8 +135,9 @@ class Leaders:
     # -- states ---------------------------------------------------------------------------------------
 
     def _set_state(self, replica: QueueReplica, state: LeaderState) -> None:
-        self.by_state[replica.leader_state].pop(replica.group, None)
-        replica.leader_state = state
+        if state is not replica.leader_state:
+            self.by_state[replica.leader_state].pop(replica.group, None)
+            replica.leader_state, replica.leader_state_since = state, self._clock()
         if state is not LeaderState.STOPPED:
             self.by_state[state][replica.group] = replica
 
@@ -149,6 +153,7 @@ class Leaders:
 
     def resume_waiting(self) -> None:
         """Start or run the leaders whose wait may have ended. Called on every tick."""
+        self._guard.report_hold(is_serving=self._local.ready.is_set() and self._lease.is_valid())
         by_state = self.by_state
         for replica in list(by_state[LeaderState.AWAITING_LOG].values()):
             with self.fences.guard(replica.group):
@@ -167,6 +172,20 @@ class Leaders:
                 if late:
                     leader.attachments.proceed_without(late)
                     self.schedule(replica)
+
+    def report_waits(self) -> dict[str, WaitReason]:
+        """Return the ``waiting_leaders`` of this node's row: the longest waits for each reason."""
+        before = self._clock() - 1000 * REPORT_WAIT_AFTER_S
+        return {
+            str(group): cast("WaitReason", state.value)
+            for state in (
+                LeaderState.AWAITING_LOG,
+                LeaderState.AWAITING_METADATA,
+                LeaderState.AWAITING_CONSUMERS,
+            )
+            for group, replica in islice(self.by_state[state].items(), MAX_REPORTED_WAITS)
+            if replica.leader_state_since <= before
+        }
 
     def is_held(self, group: int) -> bool:
         """Return whether a leader must wait because the standby may have taken over."""

@@ -108,6 +108,7 @@ class QueueReplica:
         self.clock = clock
         self.leader: QueueLeader | None = None
         self.leader_state = LeaderState.STOPPED
+        self.leader_state_since = 0
         self.leader_started_at = 0
         self.term = 0
         self.suspicion_count = 0
