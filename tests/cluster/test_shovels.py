@@ -200,13 +200,16 @@ def test_retries_add_no_copy_to_other_queues(shovel: Shovel, overflow: str) -> N
     assert (len(dead_letters), bool(dead_letters)) == (len(set(dead_letters)), overflow.endswith("dlx"))
 
 
-def test_restarts_of_a_blocked_shovel_spare_the_messages_behind_the_first(shovel: Shovel) -> None:
-    shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 2})
+def test_restarts_of_a_blocked_shovel_use_no_delivery_attempt(shovel: Shovel) -> None:
+    shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 0})
     shovel.source.publish(range(5))
     for delay in (0.1, 0.2, 0.3):
         shovel.define(dest_queue=None, dest_exchange="amq.direct", reconnect_delay=delay)
         row = shovel.wait_for("blocked", "unroutable")
     assert row.unacked == 1
+    shovel.destination.declare()
+    shovel.define()
+    assert shovel.destination.take(5) == list(range(5))
 
 
 def test_delete_after_counts_equal_bodies(shovel: Shovel) -> None:

@@ -47,6 +47,7 @@ DESCRIPTIONS: Final = {
     "seeds-pauses": "Simulated workers on nodes that pause or lag: no repeated job and no disconnection",
     "seeds-sites": "A simulated primary and its standby: the recovery point, and only one active site",
     "seeds-site-swarm": "Two simulated sites with random features and operator commands",
+    "seeds-slow-consumers": "Simulated consumers that read nothing during long tasks",
     "seeds-disk-damage": "Simulated bit flips and lost writes: repair, or a reported loss",
     "seeds-archive": "The simulated archiver under faults: every reported recovery point is restored",
     "seeds-processes": "Random faults on real node processes under traffic",

@@ -126,6 +126,7 @@ SEEDED_PARTS: Final = (
             "pauses": 7,
             "sites": 2,
             "site-swarm": 2,
+            "slow-consumers": 4,
         }.items()
     ),
     Part("seeds-disk-damage", f"{SYSTEM} swarm --with disk-damage", SIMULATOR, batch_size=5),

@@ -87,7 +87,8 @@ def test_queue_can_be_redeclared_over_amqp_purged_and_deleted(api: httpx.Client,
 
 def test_get_settles_messages_as_the_ackmode_says(api: httpx.Client, cluster: Cluster) -> None:
     api.put("queues/%2F/dead", json=DURABLE).raise_for_status()
-    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    # A preview must not use the only delivery attempt.
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead", "x-delivery-limit": 0}
     api.put(QUEUE, json={**DURABLE, "arguments": arguments}).raise_for_status()
     for payload in "abc":
         publish(api, payload).raise_for_status()

@@ -39,7 +39,9 @@ def main() -> int:
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     parser.add_argument(
-        "--workload", choices=("swarm", "history", "mqtt", "pauses", "sites", "site-swarm"), default="swarm"
+        "--workload",
+        choices=("swarm", "history", "mqtt", "pauses", "sites", "site-swarm", "slow-consumers"),
+        default="swarm",
     )
     parser.add_argument(
         "--usual-thresholds", action="store_true", help="do not draw thresholds from the seed"
@@ -55,9 +57,13 @@ def main() -> int:
     parser.add_argument("--print-history", action="store_true", help="print the complete history")
     parser.add_argument("--round-trip-ms", type=float, help="between the sites; default: chosen by the seed")
     options = parser.parse_args()
-    run = {"swarm": run_swarm, "site-swarm": run_swarm, "sites": run_sites, "pauses": run_pauses}.get(
-        options.workload, run_scenarios
-    )
+    run = {
+        "swarm": run_swarm,
+        "site-swarm": run_swarm,
+        "sites": run_sites,
+        "pauses": run_pauses,
+        "slow-consumers": run_slow_consumers,
+    }.get(options.workload, run_scenarios)
     return run(parser, options, simulate_machine(options.seed, options.log, options.bug))
 
 
@@ -140,6 +146,12 @@ def run_sites(parser: argparse.ArgumentParser, options: argparse.Namespace, mach
         parser.error(f"unknown scenario {options.scenario!r}; choose from {', '.join(SCENARIOS)}")
     settings = runner.Options(options.nodes, options.scenario, options.round_trip_ms, options.print_history)
     return run_series(options, machine, partial(runner.run_seed, *machine, settings))
+
+
+def run_slow_consumers(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:
+    from tests.sim.system.slow_consumers import run_seed
+
+    return run_series(options, machine, partial(run_seed, *machine))
 
 
 def run_swarm(parser: argparse.ArgumentParser, options: argparse.Namespace, machine: Machine) -> int:

@@ -95,6 +95,9 @@ class Client(asyncio.Protocol):
         self._transport.close()
         self._mark_closed(reason)
 
+    def set_reading(self, is_reading: bool) -> None:
+        (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
     def check_open(self) -> None:
         if self.is_closed:
             raise ConnectionClosed(self.close_reason)

@@ -88,7 +88,7 @@ class VhostUsage:
         self.size = 0
         self.consumer_count = 0
         self.output_size = 0
-        """The part of ``size`` that clients are reading. Only this part is freed by waiting."""
+        """The part of ``size`` that clients are expected to read. Only this part is freed by waiting."""
         self.pending_delivery_bytes = 0
         """The deliveries that have reached this node, but not yet their connections."""
         self.shared_owners: dict[OwnerKind, Owner] = {}
@@ -121,8 +121,10 @@ class VhostUsage:
         """The size above which a delivery waits until the earlier ones are written, or ``NO_DELIVERIES``."""
         if self.has_too_many_pending_deliveries:
             return NO_DELIVERIES
-        limit = max(0, self.room // DELIVERY_COPIES)
-        return limit if self.output_size > max(limit, MIN_WAITING_BYTES) else UNLIMITED
+        # Unread output leaves as much room as it takes, so that consumers are not evicted during their tasks.
+        limit = max(0, (self.room - self.output_size) // DELIVERY_COPIES)
+        allowance = max(MIN_WAITING_BYTES, self.account.guaranteed.get("connection", 0) // 2)
+        return limit if self.output_size > max(limit, allowance) else UNLIMITED
 
     def get_group(self, kind: OwnerKind) -> OwnerGroup:
         group_kind: OwnerKind = "connection" if kind in BUFFER_KINDS else kind
@@ -161,7 +163,11 @@ class VhostUsage:
         for owner in owners:
             if not owner.is_over_share(margin, EVICTION_FACTOR):
                 return
-            account.eviction_count += owner.evict()
+            size = owner.size
+            if owner.evict():
+                account.eviction_count += 1
+            elif owner.size >= size:
+                return  # It may keep its deliveries while the total is small. Others must not pay for that.
             # Freeing more than is needed spreads the cost of the search over many evictions.
             margin = min(group.size // 16, account.capacity // 256)
 
@@ -205,7 +211,7 @@ class Owner:
         self.reserved_size = 0
         self.output_size = 0
         self.evict: Callable[[], bool] = _cannot_evict
-        """Closes the connection or link, and updates its size. Returns False if it has shrunk without closing."""
+        """Closes the connection or link, and updates its size. Returns False if it has shrunk, or is spared."""
 
     def resize(self, size: int) -> None:
         delta = size - self.size
@@ -225,7 +231,7 @@ class Owner:
         self.usage.account.used += delta
 
     def set_output_size(self, size: int) -> None:
-        """Record how much of the owner's size its client is reading."""
+        """Record how much of the owner's size its client is expected to read."""
         size = min(size, self.size)
         self.usage.output_size += size - self.output_size
         self.output_size = size

@@ -113,8 +113,6 @@ class ClientConnection(Hashable, Protocol):
     client_properties: Table
     is_direct: bool
     """True for a connection without a socket that serves a request of the management API."""
-    is_evicted: bool
-    """True if the node has closed the connection to free the memory of its unread deliveries."""
     counts: Counts
     owner: Owner
     """The account that is charged with the connection's memory."""
@@ -209,6 +207,8 @@ class ClientConsumer(Protocol):
     """True if the consumer counts toward its channel's limit. The broker resets it for a stream reader."""
     unsettled: int
     """The current number of unacked messages."""
+    attempted: Sequence[int]
+    """Once the channel is closed, the positions of the unacked messages that have used a delivery attempt."""
     unsent_count: int
     """The number of unacked messages that MQTT's or STOMP's flow control holds back."""
     queue: Queue

@@ -21,8 +21,6 @@ from brokers.embedded.engine.core.queue.arguments import EXACT_COUNT
 from brokers.embedded.engine.node.pacing import Pacer
 
 REPLY_TIMEOUT_S: Final = 30
-TCP_TIMEOUT_S: Final = 1000
-"""Linux closes a connection whose data is not acknowledged within about this time (``tcp_retries2``)."""
 CHUNK_BYTES: Final = 256 << 10
 """The size of one read or write."""
 PAUSED_BYTES: Final = 3 * CHUNK_BYTES
@@ -75,11 +73,7 @@ class Client:
         self._owner = owner or ResourceAccount().create_owner("/", "link")
         self._owner.evict = self._abort_for_memory
         self._owner.resize(CLIENT_BYTES)
-        self.is_awaiting_memory = self.is_evicted = False
-        self.has_fallen_silent = False
-        """True if the connection has failed without being closed, so that the broker may not have noticed."""
-        self.may_have_lost_message = False
-        """True if the connection has failed while a message was arriving, or has fallen silent."""
+        self.is_awaiting_memory = False
         self.on_abort: Callable[[], None] = lambda: None
         self.uri = uri.redacted
         """The URI without credentials."""
@@ -115,11 +109,6 @@ class Client:
     def can_publish(self) -> bool:
         return not (self.unsent or self.blocked_reason or self.error)
 
-    @property
-    def peer_timeout_s(self) -> int:
-        """The max time until the broker notices that this connection is lost. RabbitMQ needs three heartbeats."""
-        return min(3 * self._heartbeat_s or TCP_TIMEOUT_S, TCP_TIMEOUT_S)
-
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run ``work`` for as long as the connection lasts. If it raises an exception, the connection fails."""
 
@@ -137,7 +126,6 @@ class Client:
         self.error = self.error or reason
         self._transport.abort()
         self._owner.resize(0)
-        self.may_have_lost_message |= self._frames.has_partial_message or self.has_fallen_silent
         self._frames = FrameReader()
         self.unsent.clear()
         on_abort, self.on_abort = self.on_abort, lambda: None
@@ -155,7 +143,6 @@ class Client:
 
     def evict(self, owner: Owner) -> None:
         """Abort the connection, because ``owner`` is over its share of the memory."""
-        self.is_evicted = True
         self.abort(f"the link {owner.describe_excess()}")
 
     async def wait_for_failure(self) -> NoReturn:
@@ -316,9 +303,6 @@ class Client:
                 self._silent_s += step_s
                 self._reply_wait_s += 0 if self.blocked_reason else step_s
             if 0 < 2 * self._heartbeat_s < self._silent_s:
-                self.has_fallen_silent = True  # Some networks drop only large packets.
                 raise LinkError(f"missed heartbeats from the broker, timeout: {self._heartbeat_s} s")
             if self._replies and self._reply_wait_s > REPLY_TIMEOUT_S:
-                # With rare or no heartbeats, this timeout is the first to notice a silent connection.
-                self.has_fallen_silent = self._silent_s >= self._reply_wait_s
                 raise LinkError(f"the broker did not reply within {REPLY_TIMEOUT_S} s")

@@ -7,10 +7,8 @@ import socket
 import ssl
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from functools import lru_cache
 from ipaddress import ip_address
-from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -166,8 +164,6 @@ class LinkHost(Component):
             await asyncio.shield(self._scheduler.loop.connect_accepted_socket(lambda: server, theirs))
             connection = server.connection
             connection.peer, connection.client_properties = f"<link.{server.id}>", properties
-            # A link that waits for its destination stops reading.
-            connection.settings = replace(connection.settings, send_timeout=inf)
             principal: Account | str = owner or CONSOLE_USER
             if self._is_trusted(owner):
                 # The owner's permissions still apply, and any change of the user closes the connection.

@@ -39,12 +39,9 @@ STOP_TIMEOUT_S: Final = 2.0
 """The time for each step of a graceful stop."""
 CLEANUP_TIMEOUT_S: Final = 10.0
 CONFIRM_OVERDUE_S: Final = 10.0
-EARLY_FAILURE_S: Final = 2.0
-"""If the source fails this soon after the subscription, its first message may be the cause."""
 MIN_RESUBSCRIBE_DELAY_S: Final = 1.0
-"""The wait after a wasted delivery attempt. It doubles without progress, so that 20 attempts last for 12 days."""
-IDLE_AFTER_S: Final = 10.0
-"""A source that has answered polls, but delivered nothing, for this long after the subscription is empty."""
+MAX_RESUBSCRIBE_DELAY_S: Final = 300.0
+"""The time between subscriptions doubles, up to this limit, while they fail before a message is forwarded."""
 _RESUME_PUBLISHES: Final = method_frame(MESSAGE_CHANNEL, m.ConfirmSelect(nowait=True))
 _CONSUMER_TIMEOUT: Final = {"x-consumer-timeout": 2**31 - 1}
 
@@ -102,15 +99,11 @@ class Link(ABC):
         """The part of ``_delivered`` that an eviction or a stop has discarded."""
         self._resubscribe_delay_s, self._consume_at = 0.0, -inf
         self._has_redelivery = False
-        self._may_have_consumer = False
-        """True from sending ``basic.consume`` until ``basic.cancel-ok``, unlike ``consumer_tag``."""
         self._memory = host.memory.create_owner(self.vhost, "link", spec.parameter.name)
         self._memory.evict = self._evict
-        self._subscribed_at = self._polled_at = -inf
-        self._requeued_at = -inf
-        """The time by which the source has requeued the deliveries of all broken connections."""
+        self._subscribed_at: float | None = None
         self.safe_prefetch = MAX_PREFETCH
-        """The prefetch to use. It is lowered after repeated failures, which use up delivery attempts."""
+        """The prefetch to use. It is lowered after repeated failures, which use delivery attempts on RabbitMQ."""
 
     # -- hooks ----------------------------------------------------------------------------------------
 
@@ -179,9 +172,8 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
-        self._may_have_consumer = True
-        self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         self._subscribed_at = time.monotonic()
+        self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         if self._max_unacked < prefetch and self.spec.group is None:  # A federated queue has its own loop.
             source.spawn(restore_prefetch)
 
@@ -204,7 +196,6 @@ class Link(ABC):
         tag, self.consumer_tag = self.consumer_tag, None
         if tag is not None:
             await source.request(m.BasicCancel(tag), m.BasicCancelOk)
-            self._may_have_consumer = False
 
     def send_ack(self, source: Client, messages: Sequence[Message]) -> None:
         source.send(m.BasicAck(messages[-1].tag, multiple=True))
@@ -282,7 +273,7 @@ class Link(ABC):
     async def _drain(self) -> None:
         try:
             if self.source is not None and self.row.state == "running" and self._is_holder():
-                # The messages left after this time are requeued, which counts as a delivery attempt.
+                # The messages left after this time are requeued, which RabbitMQ counts as a delivery attempt.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(STOP_TIMEOUT_S / 4):
                         await self.cancel(self.source)
@@ -323,10 +314,7 @@ class Link(ABC):
                     self._errors[end] += "; restart the link after fixing this"
                     return
             if end == "source" and self._consume_at > time.monotonic() + self.spec.reconnect_delay_s:
-                self._errors[end] += (
-                    f"; the link waits {self._resubscribe_delay_s:.0f} s, because each attempt counts toward "
-                    "the delivery limit; after fixing the cause, restart the link to end the wait"
-                )
+                self._errors[end] += f"; the link retries within {self._resubscribe_delay_s:.0f} s"
             self._progress.set()
             self.update_status()
             if attempt % len(uris) == 0:
@@ -388,41 +376,28 @@ class Link(ABC):
             await client.wait_for_failure()
         finally:
             handled = self._delivered - self._discarded - len(forwarder.unacked)
-            self._delay_subscription(client, handled)
+            self._back_off(handled)
             if self._delivered:
                 self.safe_prefetch = 1 + handled // 2 if self._has_redelivery else MAX_PREFETCH
-            elif self._resubscribe_delay_s > MIN_RESUBSCRIBE_DELAY_S or (
-                not self.is_stopping and time.monotonic() - self._subscribed_at < EARLY_FAILURE_S
-            ):
+            elif self._resubscribe_delay_s and not self.is_stopping:
                 self.safe_prefetch = 1
-            self.source = self.consumer_tag = None
+            self.source = self.consumer_tag = self._subscribed_at = None
             self._uncommitted_acks = self._delivered = self._discarded = 0
-            self._has_redelivery = self._may_have_consumer = False
+            self._has_redelivery = False
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
-    def _delay_subscription(self, source: Client, handled: int) -> None:
-        """Postpone the next subscription if this one may have used a delivery attempt without any benefit.
-
-        The link cannot know what the source has sent, so the cause of the failure does not matter.
-        """
-        # A poll's reply waits behind the deliveries, so the time in which a message was arriving does not count.
-        idle_s = self._polled_at - self._subscribed_at
-        was_idle = not self._delivered and self.consumer_tag and idle_s > IDLE_AFTER_S
-        # While the source holds the message that broke an earlier connection, a new one only seems to work.
-        is_healthy = (handled or was_idle) and max(self._subscribed_at, self._polled_at) >= self._requeued_at
-        # A consume that the source has refused or not yet answered uses no attempt, but its reply can be lost.
-        has_subscribed = self.consumer_tag or (self._may_have_consumer and source.may_have_lost_message)
-        if is_healthy:
-            self._resubscribe_delay_s = 0.0
-        if source.is_evicted or (has_subscribed and not is_healthy):
-            self._resubscribe_delay_s = max(MIN_RESUBSCRIBE_DELAY_S, 2 * self._resubscribe_delay_s)
-            self._consume_at = time.monotonic() + self._resubscribe_delay_s
-        if has_subscribed and source.has_fallen_silent:
-            self._requeued_at = time.monotonic() + source.peer_timeout_s
+    def _back_off(self, handled: int) -> None:
+        """Postpone the next subscription if this one has failed before it has handled a message."""
+        if self._subscribed_at is None:
+            return
+        delay_s = min(2 * self._resubscribe_delay_s or MIN_RESUBSCRIBE_DELAY_S, MAX_RESUBSCRIBE_DELAY_S)
+        has_worked = handled or time.monotonic() - self._subscribed_at > MAX_RESUBSCRIBE_DELAY_S
+        self._resubscribe_delay_s = 0.0 if has_worked else delay_s
+        self._consume_at = self._subscribed_at + self._resubscribe_delay_s
 
     def _is_held_by_alarm(self) -> bool:
-        """Return whether another subscription could only waste another delivery attempt.
+        """Return whether another subscription could only waste a delivery attempt of a RabbitMQ source.
 
         A local destination accepts nothing during an alarm. A link to a remote one may be needed to end the alarm.
         """
@@ -446,7 +421,6 @@ class Link(ABC):
                 _log.info("%s cannot read the length of its source: %r", self, error.text)
                 backlog = None
             self.row = replace(self.row, backlog=backlog)
-            self._polled_at = time.monotonic()
             self.on_source_polled()
             await asyncio.sleep(POLL_INTERVAL_S * (60 if backlog is None else 1))
 

@@ -74,8 +74,12 @@ class MqttClient(Client):
     async def _open(self) -> None:
         """Leave that to ``log_in``."""
 
-    async def log_in(self, client_id: str, will: Will | None = None, *, is_persistent: bool = False) -> None:
-        self._write(CODEC.connect(client_id, not is_persistent, SESSION_EXPIRY_S * is_persistent, 20, will))
+    async def log_in(
+        self, client_id: str, will: Will | None = None, *, is_persistent: bool = False, keep_alive_s: int = 20
+    ) -> None:
+        self._write(
+            CODEC.connect(client_id, not is_persistent, SESSION_EXPIRY_S * is_persistent, keep_alive_s, will)
+        )
         await self._expect(REPLY)
 
     def publish_to(self, exchange: str, key: str, body: bytes, headers: Arguments, priority: int) -> None:

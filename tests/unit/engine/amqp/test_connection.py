@@ -209,27 +209,22 @@ def test_exception_in_reply_callback_closes_only_that_connection() -> None:
     assert_closes_with(client, 541, "INTERNAL_ERROR")
 
 
-def test_client_that_stops_reading_is_closed_despite_heartbeats() -> None:
-    client = open_client()
-    counts = client.connection.counts
-    unread_bytes = 0
-    for _ in range(29):
-        counts.sent += 1000  # more output is written, but the client reads none of it
-        unread_bytes += 1000
-        client.now += 0.5
-        client.receive(HEARTBEAT)
-        client.connection.tick(client.now, buffered_bytes=unread_bytes)
-        assert not client.connection.is_closed
-    client.connection.tick(client.now + 15, buffered_bytes=unread_bytes)
-    assert client.connection.is_closed
-    assert client.connection.reason == "client has not read any data for 15s"
-    assert client.broker.calls == [("release", 1, []), ("closed",)]
+@pytest.mark.parametrize("heartbeat_s", [0, 60])
+def test_client_that_stops_reading_stays_connected(heartbeat_s: int) -> None:
+    client = open_client(tune_ok=m.ConnectionTuneOk(2047, 131072, heartbeat_s))
+    for _ in range(100):
+        client.now += 45
+        if heartbeat_s:
+            client.receive(HEARTBEAT)
+        client.connection.tick(client.now, buffered_bytes=1000)
+    assert client.connection.is_running
 
 
-def test_slowly_reading_client_is_not_closed() -> None:
-    client = open_client(tune_ok=m.ConnectionTuneOk(2047, 131072, 0))
+@pytest.mark.parametrize("read_bytes", [0, 1])
+def test_reading_replaces_the_heartbeats_that_the_node_does_not_read(read_bytes: int) -> None:
+    client = open_client(tune_ok=m.ConnectionTuneOk(2047, 131072, 60))
     client.connection.counts.sent = 1000
-    for unread_bytes in range(1000, 0, -1):
-        client.now += 14
-        client.connection.tick(client.now, buffered_bytes=unread_bytes)
-    assert not client.connection.is_closed
+    for step in range(10):
+        client.now += 45
+        client.connection.tick(client.now, is_reading=False, buffered_bytes=1000 - step * read_bytes)
+    assert client.connection.is_running == bool(read_bytes)

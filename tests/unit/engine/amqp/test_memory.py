@@ -95,7 +95,9 @@ def test_a_growing_connection_is_closed_before_it_uses_all_memory(
     assert (was_closed(hoarder), was_closed(honest)) == (True, False)
     assert (hoarder.connection.owner.size, hoarder.connection.owner.usage.consumer_count) == (0, 0)
     assert memory.eviction_count == 1
-    assert not hoarder.connection.is_evicted, "a message that causes this must reach its delivery limit"
+    assert not hoarder.connection.is_closed_by_broker, (
+        "a message that causes this must reach its delivery limit"
+    )
 
 
 def test_a_connection_that_does_not_read_is_evicted() -> None:
@@ -104,7 +106,19 @@ def test_a_connection_that_does_not_read_is_evicted() -> None:
     connection.now += READ_GRACE_S
     connection.count_buffered = lambda: MIB
     connection.update_memory(MIB)
-    assert (connection.is_released, connection.is_evicted) == (True, True)
+    assert (connection.is_released, connection.is_closed_by_broker) == (True, True)
+
+
+@pytest.mark.parametrize("message_count", [1, 4])
+def test_a_busy_consumer_may_keep_a_few_large_deliveries(message_count: int) -> None:
+    consumer, publisher = clients_sharing_memory(2, MIB)
+    start_message(publisher, 20_000)
+    connection, is_spared = consumer.connection, message_count == 1
+    size = message_count * connection.settings.max_message_size
+    connection.now += 45
+    connection.count_buffered = lambda: size
+    connection.update_memory(size)
+    assert (connection.is_running, publisher.connection.is_running) == (is_spared, True)
 
 
 def test_completed_or_discarded_input_releases_its_memory() -> None:

@@ -1,4 +1,4 @@
-"""A link that is evicted to free memory must not use up the delivery attempts of its source's messages."""
+"""A link backs off while its source connections fail before it has forwarded a message."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.links.uri import AmqpUri
 from brokers.embedded.engine.core.metadata.parameters import Parameter
 from brokers.embedded.engine.links import link
-from brokers.embedded.engine.links.client import REPLY_TIMEOUT_S, Client, LinkError
+from brokers.embedded.engine.links.client import Client, LinkError
 from brokers.embedded.engine.links.shovel import Shovel, find_shovels
 from tests.unit.engine.links.test_slow_network import DELIVERY
 
@@ -45,6 +45,7 @@ class EvictedShovel(Shovel):
 
     async def prepare_source(self, source: Client) -> str:
         self.attempts += 1
+        self._subscribed_at = self.now
         for tag in (1, 2):
             source.on_message(Mock(tag=tag, header=b"", body=b"", problem="", is_redelivered=True))
         self.forwarder.take_done()
@@ -65,13 +66,11 @@ class EvictedShovel(Shovel):
 
 
 @pytest.mark.parametrize("evicted", ["link", "connection"])
-def test_repeated_evictions_take_days_to_reach_the_delivery_limit(
-    monkeypatch: pytest.MonkeyPatch, evicted: str
-) -> None:
+def test_repeated_evictions_back_off(monkeypatch: pytest.MonkeyPatch, evicted: str) -> None:
     shovel = EvictedShovel(monkeypatch, evicted)
     while shovel.attempts <= DELIVERY_LIMIT:
         shovel.reconnect()
-    assert shovel.now > 7 * 86_400
+    assert 10 < shovel.now / link.MAX_RESUBSCRIBE_DELAY_S < DELIVERY_LIMIT
     assert shovel.safe_prefetch == 1
 
 
@@ -83,7 +82,7 @@ def test_progress_resets_the_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     shovel.reconnect()
     evicted_at = shovel.now
     shovel.reconnect()
-    assert shovel.now - evicted_at == link.MIN_RESUBSCRIBE_DELAY_S
+    assert shovel.now == evicted_at
 
 
 @pytest.mark.parametrize("is_local", [True, False])
@@ -110,7 +109,7 @@ class InterruptedShovel(EvictedShovel):
         source.request = AsyncMock()  # type: ignore[method-assign]
         await self.consume(source, "a", 1, {})
         if self.fault == "late reset":
-            self.now += 2 * link.IDLE_AFTER_S
+            self.now += 20
         if self.fault == "silence without heartbeats":
             await request(m.BasicQos(), m.BasicQosOk)
         if self.fault == "silence":
@@ -125,86 +124,31 @@ class InterruptedShovel(EvictedShovel):
 @pytest.mark.parametrize(
     "fault", ["reset", "reset before the first byte", "late reset", "silence", "silence without heartbeats"]
 )
-def test_interrupted_messages_take_days_to_reach_the_delivery_limit(
-    monkeypatch: pytest.MonkeyPatch, fault: str
-) -> None:
+def test_interrupted_messages_back_off(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
     monkeypatch.setattr(link, "current_lane", Mock())
     shovel = InterruptedShovel(monkeypatch, fault)
     asyncio.run(shovel._serve_end("source", shovel.spec.source_uris, shovel._consume_from))
-    assert shovel.now > 7 * 86_400
+    assert 10 < shovel.now / link.MAX_RESUBSCRIBE_DELAY_S < DELIVERY_LIMIT
     assert shovel.safe_prefetch == 1
-    assert f"; the link waits {2 ** (DELIVERY_LIMIT - 1)} s" in shovel.last_error
-
-
-def test_a_source_that_answers_polls_without_a_delivery_resets_the_delay(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    shovel = EvictedShovel(monkeypatch, "link")
-    shovel.reconnect()
-
-    async def pass_time(delay_s: float) -> None:
-        shovel.now += delay_s
-        shovel.is_stopping = shovel.now > 2 * link.IDLE_AFTER_S
-
-    monkeypatch.setattr(asyncio, "sleep", pass_time)
-    source = AsyncMock()
-    asyncio.run(shovel.consume(source, "a", 1, {}))
-    asyncio.run(shovel._watch_backlog(source, "a"))
-    shovel._delay_subscription(Mock(is_evicted=True, has_fallen_silent=False), 0)
-    assert shovel._consume_at == shovel.now + link.MIN_RESUBSCRIBE_DELAY_S
+    assert "; the link retries within 300 s" in shovel.last_error
 
 
 class UnsubscribedShovel(EvictedShovel):
     """Has no consumer when its source falls silent, like a federated queue without demand."""
 
     async def prepare_source(self, source: Client) -> str:
-        source.request = AsyncMock()  # type: ignore[method-assign]
-        if self.fault == "canceled":
-            await self.consume(source, "a", 1, {})
-            await self.cancel(source)
         source._heartbeat_s = 1
         await source.wait_for_failure()
 
 
-@pytest.mark.parametrize("fault", ["never subscribed", "canceled"])
-def test_an_outage_without_a_consumer_causes_no_wait(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+def test_an_outage_without_a_consumer_causes_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
-    shovel = UnsubscribedShovel(monkeypatch, fault)
+    shovel = UnsubscribedShovel(monkeypatch, "silence")
     for _ in range(3):
         with pytest.raises(LinkError, match="missed heartbeats"):
             asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
     assert shovel.now == 0
-
-
-class DroppedShovel(EvictedShovel):
-    """Each connection is dropped at the same message, which the source holds until its own heartbeat timeout."""
-
-    HEARTBEAT_S = 60
-    requeued_at = 0.0
-
-    async def prepare_source(self, source: Client) -> str:
-        self.attempts += 1
-        source.request = AsyncMock()  # type: ignore[method-assign]
-        await self.consume(source, "a", 1, {})
-        if self.now < self.requeued_at:
-            self._delivered = int(self.fault == "busy")
-            self.now = self._polled_at = self.requeued_at
-        self.requeued_at = self.now + 2 * self.HEARTBEAT_S
-        self.now += REPLY_TIMEOUT_S
-        source._heartbeat_s, source.has_fallen_silent = self.HEARTBEAT_S, True
-        raise LinkError("the broker did not reply")
-
-
-@pytest.mark.parametrize("source", ["idle", "busy"])
-def test_progress_does_not_reset_the_delay_while_the_source_holds_a_dropped_connection(
-    monkeypatch: pytest.MonkeyPatch, source: str
-) -> None:
-    shovel = DroppedShovel(monkeypatch, source)
-    while shovel.attempts <= DELIVERY_LIMIT:
-        with pytest.raises(LinkError, match="did not reply"):
-            asyncio.run(shovel._consume_from(shovel.spec.source_uris[0]))
-    assert shovel.now > 7 * 86_400
 
 
 class FlappingShovel(EvictedShovel):

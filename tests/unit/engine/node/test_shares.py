@@ -242,6 +242,23 @@ def test_large_messages_leave_a_full_queue_although_idle_channels_use_memory(run
     run(scenario)
 
 
+@pytest.mark.parametrize("is_consumer", [True, False])
+def test_only_unread_replies_pause_the_input(
+    run: Run, monkeypatch: pytest.MonkeyPatch, is_consumer: bool
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        await client.call(m.QueueDeclare("q"))
+        monkeypatch.setattr("brokers.embedded.engine.node.listeners.amqp.STOP_READING_ABOVE_BYTES", -1)
+        client.socket.pause_writing()
+        request = m.BasicConsume("q") if is_consumer else m.BasicGet("q")
+        client.send(publish(1, bytes(100_000)), method_frame(1, request))
+        await until(lambda: client.socket.connection.counts.sent > 100_000)
+        assert client.socket._should_read() == is_consumer
+
+    run(scenario)
+
+
 def test_large_messages_wait_only_for_output_that_a_client_is_reading(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,7 +267,9 @@ def test_large_messages_wait_only_for_output_that_a_client_is_reading(
         await filler.call(m.QueueDeclare("q"))
         await publish_until_blocked(filler, publish(1, bytes(500_000)))
         monkeypatch.setattr("brokers.embedded.engine.core.amqp.connection.READ_GRACE_S", inf)
-        monkeypatch.setattr(reader, "get_write_buffer_size", lambda: MIN_WAITING_BYTES + 1)
+        guaranteed = reader.socket.connection.owner.usage.account.guaranteed["connection"]
+        unread_bytes = max(MIN_WAITING_BYTES, guaranteed // 2) + 1
+        monkeypatch.setattr(reader, "get_write_buffer_size", lambda: unread_bytes)
         reader.socket.flush()
         await consumer.call(m.BasicConsume("q", no_ack=True), m.QueueDeclare("q", passive=True))
         assert not consumer.socket.connection.counts.deliver

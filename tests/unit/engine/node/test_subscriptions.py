@@ -6,18 +6,33 @@ from unittest.mock import Mock
 
 import pytest
 
-from brokers.embedded.engine.core.queue_protocol.messages import EVICTION_FORMAT
+from brokers.embedded.engine.core.queue_protocol import messages as m
+from brokers.embedded.engine.core.queue_protocol.proxy_consumers import ProxyConsumers
 from brokers.embedded.engine.node.listeners.subscriptions import Subscriptions
+from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 
 
 @pytest.mark.parametrize(
-    ("is_evicted", "cluster_format", "is_reported"),
-    [(True, EVICTION_FORMAT, True), (True, EVICTION_FORMAT - 1, False), (False, EVICTION_FORMAT, False)],
+    ("client", "attempted", "cluster_format", "expected"),
+    [
+        ("application", [], m.EVICTION_FORMAT - 1, m.Detach(1, 1, True)),
+        ("application", [], m.EVICTION_FORMAT, m.Detach(1, 1, True, True)),
+        ("application", [4, 3], m.EVICTION_FORMAT, m.Detach(1, 1, True)),
+        ("application", [4, 3], m.ATTEMPTED_FORMAT, m.Detach(1, 1, True, False, ((3, 5),))),
+        ("link", [3], m.ATTEMPTED_FORMAT, m.Detach(1, 1, True, True)),
+        ("management", [3], m.ATTEMPTED_FORMAT, m.Detach(1, 1, True, True)),
+    ],
 )
-def test_eviction_is_reported_once_the_cluster_has_its_format(
-    is_evicted: bool, cluster_format: int, is_reported: bool
+def test_attempts_are_reported_as_far_as_the_format_allows(
+    client: str, attempted: list[int], cluster_format: int, expected: m.Detach
 ) -> None:
-    proxy, consumer = Mock(), Mock()
+    requests: list[m.Detach] = []
+    proxy = Mock(group=1, send_to_leader=requests.append)
+    proxy.consumers = ProxyConsumers(proxy, Mock(), Mock(), Mock())
+    consumer = Mock(handle=1, no_ack=False, attempted=attempted)
+    proxy.consumers.hold(consumer)
+    properties = {ORDERED_PUBLISHES: True} if client == "link" else {}
+    connection = Mock(is_direct=client == "management", client_properties=properties)
     subscriptions = Mock(Subscriptions, _peers=Mock(format=cluster_format), _current_proxy=lambda _: proxy)
-    Subscriptions.release(subscriptions, Mock(connection=Mock(is_evicted=is_evicted)), [consumer])
-    proxy.consumers.release.assert_called_once_with(consumer, is_evicted=is_reported)
+    Subscriptions.release(subscriptions, Mock(connection=connection), [consumer])
+    assert requests == [expected]

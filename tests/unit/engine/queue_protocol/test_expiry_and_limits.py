@@ -619,6 +619,17 @@ def test_evicted_consumer_does_not_count_toward_the_delivery_limit() -> None:
     assert (queue.state.messages, queue.ready) == (1, 1)
 
 
+def test_only_attempted_messages_count_toward_the_delivery_limit() -> None:
+    queue = Queue(delivery_limit=0)
+    queue.publish(b"poison")
+    queue.publish(b"in transit")
+    queue.consume()
+    queue.leader.receive(NODE, m.Detach(1, 1, True, attempted=((0, 1),)))
+    queue.run_until_idle()
+    queue.consume(2)
+    assert queue.delivered(2) == [1]
+
+
 def test_unreachable_node_does_not_count_toward_the_delivery_limit() -> None:
     queue = Queue(delivery_limit=0)
     queue.publish(b"job")

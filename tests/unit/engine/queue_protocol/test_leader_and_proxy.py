@@ -299,6 +299,10 @@ def test_deliveries_stop_while_the_consumer_socket_is_congested(prefetch: int, c
         world.proxies[2].limit(cast(Consumer, consumer))
         world.settle()
     assert len(consumer.received) == sent or not prefetch
+    received_count = len(consumer.received)
+    world.elect(3)
+    world.settle()
+    assert len(consumer.received) == received_count, "a new leader must not send another window"
     congested = False
     world.settle()
     assert len(consumer.received) == count

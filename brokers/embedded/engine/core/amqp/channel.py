@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 
@@ -327,12 +327,15 @@ class Channel:
     def fail(self, exc: AmqpError) -> None:
         """Close this channel with an error and wait for the client's ``close-ok``."""
         if self.state is ChannelState.OPEN:
-            self.close()
+            self.close(is_caused_by_broker=exc.is_caused_by_broker)
             self.state = ChannelState.CLOSING
             self.send(m.ChannelClose(exc.code, exc.reply_text(), exc.class_id, exc.method_id))
 
-    def close(self) -> None:
-        """Release the channel's resources. The broker requeues its unacked messages."""
+    def close(self, *, is_caused_by_broker: bool = False) -> None:
+        """Release the channel's resources. The broker requeues its unacked messages.
+
+        A message uses a delivery attempt only if it was written to the socket, and the client has caused the close.
+        """
         if self.state is not ChannelState.OPEN:
             return
         self.state = ChannelState.CLOSED
@@ -346,6 +349,13 @@ class Channel:
         self._account_backlog(-self._backlog_size)
         holders = dict.fromkeys(self.consumers.values())
         holders.update(dict.fromkeys(consumer for consumer, _ in self.unacked.values()))
+        connection = self.connection
+        if not (is_caused_by_broker or connection.is_closed_by_broker):
+            offsets, written = connection.unsent_offsets, connection.written_offset
+            oldest = islice(self.unacked, MAX_SETTLED_PER_STEP)
+            sent = [tag for tag in oldest if not offsets or offsets.get((self, tag), -1) < written]
+            for consumer, positions in self.unacked.take_by_tags(sent):
+                consumer.attempted = positions
         self.unacked.clear()
         for consumer in self.consumers.values():
             consumer.return_buffered()
@@ -514,7 +524,7 @@ class Channel:
             consumer.return_buffered()
             self.cancelled_by_broker(consumer)
         else:
-            self.fail(exclusive_use(consumer.queue.name, self.connection.vhost))
+            self.fail(exclusive_use(consumer.queue.name, self.connection.vhost).attribute_to_broker())
 
     # Consumers and their unacked messages.
 

@@ -178,7 +178,8 @@ class Connection:
         """The user named in the client's TLS certificate, or empty. Set by the driver."""
         self.is_direct = False
         """True for a connection without a socket that serves a request of the management API."""
-        self.is_evicted = False
+        self.is_closed_by_broker = False
+        """True if the connection ends for a reason that the client has not caused."""
         self.client_properties: Table = {}
         self.channels: dict[int, Channel] = {}
         self.routes = RouteCache()
@@ -195,6 +196,12 @@ class Connection:
         self.checked_header = b""
         """The last content header that passed validation."""
         self.out: list[bytes | memoryview] = []
+        self.out_deliveries: list[tuple[Channel, int, Sequence[Delivery]]] = []
+        """The consumers' deliveries in ``out``: the channel, the first delivery tag and the messages."""
+        self.unsent_offsets: dict[tuple[Channel, int], int] = {}
+        """The output offsets of the deliveries that had to wait in the driver, by channel and delivery tag."""
+        self.written_offset = 0
+        """The offset at which the waiting output begins; set by the driver."""
         self.is_stalled = False
         """True if input processing is waiting for a broker reply, for ``unblock`` or for the next time slice."""
         self.is_blocked = False
@@ -366,7 +373,8 @@ class Connection:
             f"the connection {self.owner.describe_excess()}; read and acknowledge deliveries sooner, or use "
             "smaller messages and transactions, and fewer channels and consumers"
         )
-        self.is_evicted = is_mostly_output
+        # Other memory, such as a huge transaction, can be the consumer's reaction to a message.
+        error.is_caused_by_broker = 2 * (self._buffered_bytes + self._unacked_bytes) > charged_bytes
         can_report = self.is_running and not self._buffered_bytes
         self.call_isolated(self.fail, error)
         if not can_report:
@@ -380,6 +388,8 @@ class Connection:
     @property
     def is_over_share(self) -> bool:
         """True if the client has to read or acknowledge its deliveries before it gets more."""
+        if self._buffered_bytes and self.owner.usage.output_size > self.owner.usage.room:
+            return True
         return self._buffered_bytes + self._unacked_bytes > LARGE_BYTES and self.owner.is_over_share()
 
     def admit_message(self, size: int) -> bool:
@@ -409,17 +419,31 @@ class Connection:
     def take_output(self) -> list[bytes | memoryview]:
         """Remove and return the buffers to write to the socket."""
         out = self.out
+        if self.out_deliveries:
+            self.out_deliveries = []
         if out:
             self.out = []
             self.last_sent_at = self.now
         self._suppress_wake = self._is_receiving
         return out
 
+    def record_unsent(self, deliveries: list[tuple[Channel, int, Sequence[Delivery]]], offset: int) -> None:
+        """Record that the output from ``offset`` on, which has ``deliveries``, waits in the driver.
+
+        The offsets leave out the framing, so a message that may have reached the client never seems unsent.
+        """
+        for channel, first_tag, batch in deliveries:
+            for tag, delivery in enumerate(batch, first_tag):
+                if tag in channel.unacked:
+                    self.unsent_offsets[channel, tag] = offset
+                offset += len(delivery[4])
+
     def tick(self, now: float, *, is_reading: bool = True, buffered_bytes: int = 0) -> None:
         """Handle heartbeats and timeouts. Call this twice a second, or else as ``idle_until`` requires.
 
-        Missed heartbeats are not counted while ``is_reading`` is false. ``buffered_bytes`` is the output that
-        the client has not read yet, or 0 while the socket is writable.
+        ``buffered_bytes`` is the output that the client has not read yet, or 0 while the socket is writable. Unread
+        output is no sign of failure: a single-threaded consumer reads nothing during a task. While ``is_reading``
+        is false, the client's heartbeats cannot arrive, so its progress in reading replaces them.
         """
         self.now = now
         if self.counts.deliver:
@@ -427,11 +451,7 @@ class Connection:
         drained = self.counts.sent - buffered_bytes
         if not buffered_bytes or drained > self._drained_bytes:
             self._drained_bytes, self._drained_at = drained, now
-        elif now - self._drained_at >= self.settings.send_timeout:
-            # Heartbeats prove only that the client writes. Close it so that its unacked messages go to other
-            # consumers.
-            self.end(f"client has not read any data for {self.settings.send_timeout:g}s")
-        if not is_reading or self.is_paused:
+        if self.is_paused or (not is_reading and self._drained_at == now):
             self.last_received_at = now
         if self.state is ConnectionState.RUNNING:
             if self.heartbeat:
@@ -479,7 +499,7 @@ class Connection:
         """Stop serving the client now, and close when the event loop has time: thousands may be closed at once."""
         if self._pending_close is not None:
             return
-        self._pending_close = reason
+        self._pending_close, self.is_closed_by_broker = reason, True
         self.suspend_deliveries()
         self.broker.slice.run(partial(self.call_isolated, self.close, reason), vhost=self.vhost)
 
@@ -773,6 +793,7 @@ class Connection:
             self.unblock()  # the client's close-ok is queued behind its blocked publishes
 
     def _begin_closing(self, exc: AmqpError, timeout: float) -> None:
+        self.is_closed_by_broker |= exc.is_caused_by_broker
         self._release()
         self.state = ConnectionState.CLOSING
         self.reason = str(exc)
@@ -826,6 +847,7 @@ class Connection:
         self.counts.sequenced += sum(channel.sequenced for channel in self.channels.values())
         self.channels.clear()
         self.routes.clear()
+        self.out_deliveries, self.unsent_offsets = [], {}
         self.broker.closed(self)
 
 

@@ -56,6 +56,8 @@ class Reply(IntEnum):
 
 CHANNEL_CODES: Final = frozenset({311, 312, 313, 403, 404, 405, 406})
 """Codes that close the channel only ("soft errors"); all others close the connection."""
+BROKER_CODES: Final = frozenset({Reply.CONNECTION_FORCED, Reply.RESOURCE_ERROR, Reply.INTERNAL_ERROR})
+"""Codes that report the broker's own action or condition; all others report a client's error."""
 
 MAX_SHORT: Final = 65535
 """The largest ``channel_max`` and ``heartbeat`` that ``connection.tune`` can carry."""
@@ -102,8 +104,6 @@ class ConnectionSettings:
     """The timeout for the client's ``close-ok``."""
     silent_close_delay: float = 3.0
     """The delay before closing a connection that sent invalid frames or a wrong password."""
-    send_timeout: float = 15.0
-    """The max time for which a client may leave pending output unread."""
     mechanisms: tuple[str, ...] = ALL_MECHANISMS
     """The SASL mechanisms with which applications may log in."""
     requires_tls: bool = False

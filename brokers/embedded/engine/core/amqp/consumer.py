@@ -53,6 +53,7 @@ class Consumer:
         self.prefetch = self.own_prefetch = prefetch
         self.is_get_holder = is_get_holder
         self.unsettled = 0
+        self.attempted: Sequence[int] = ()
         self.unsent_count = 0
         """The deliveries that another protocol's flow control holds back. They count like a full socket buffer."""
         self.granted_credit: int | None = None
@@ -114,6 +115,7 @@ class Consumer:
                 unacked[tag] = (self, delivery[0])
         channel.delivered += count
         connection.counts.deliver += count
+        connection.out_deliveries += ((channel, first, batch),)
         if connection.translate_deliveries is None:
             self._write_frames(first, batch)
         else:

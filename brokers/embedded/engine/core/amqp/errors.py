@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
-from brokers.embedded.engine.core.amqp.constants import CHANNEL_CODES, Reply
+from brokers.embedded.engine.core.amqp.constants import BROKER_CODES, CHANNEL_CODES, Reply
 
 Scope = Literal["channel", "connection"]
 
@@ -39,6 +39,8 @@ class AmqpError(Exception):
         self.scope: Scope = scope or ("channel" if code in CHANNEL_CODES else "connection")
         self.class_id = class_id
         self.method_id = method_id
+        self.is_caused_by_broker = code in BROKER_CODES
+        """True if closing a channel with this error uses no delivery attempt of its unacked messages."""
 
     def __str__(self) -> str:
         return f"{self.code} {self.text}"
@@ -47,6 +49,11 @@ class AmqpError(Exception):
         """Set the failing method, unless it is already set, and return the error."""
         if not self.class_id:
             self.class_id, self.method_id = class_id, method_id
+        return self
+
+    def attribute_to_broker(self) -> AmqpError:
+        """Record that no action of the client has caused the error, whatever its code, and return the error."""
+        self.is_caused_by_broker = True
         return self
 
     def reply_text(self) -> str:

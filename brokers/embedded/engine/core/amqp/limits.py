@@ -106,7 +106,10 @@ CONSUMER_BYTES: Final = 2400
 UNACKED_BYTES: Final = 200
 INCLUDED_STATE_BYTES: Final = 6000
 """The state size that fits the client properties, one channel and one consumer. It never causes eviction."""
-READ_GRACE_S: Final = 3.0
-"""A client that has read within this time is not closed for a few large deliveries."""
+READ_GRACE_S: Final = 1800.0
+"""A client that has read within this time, the default consumer timeout, may be busy with a task.
+
+It is not closed for a few large deliveries. If memory is low, further large deliveries wait for it instead.
+"""
 LARGE_BYTES: Final = 256 << 10
 """Messages above this size wait for memory before they are read. Smaller connections are never paused."""

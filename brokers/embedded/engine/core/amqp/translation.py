@@ -324,6 +324,7 @@ class TranslatedConnection(Connection):
 
     def fail(self, exc: AmqpError) -> None:
         if not self.is_closed:
+            self.is_closed_by_broker |= exc.is_caused_by_broker
             try:
                 self.front_end.on_error(exc)
             finally:

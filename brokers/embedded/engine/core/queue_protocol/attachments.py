@@ -192,11 +192,14 @@ class Attachments:
         if self._readers.remove(key):
             self._check_last_consumer()
             return
+        consumer = self._dispatcher.attached.get(key)
         if message.release:
             self._requests.cancel_gets(node, message.consumer)
-            self._remove_consumer(key, ReturnReason.LOST if message.is_evicted else None)
+            if consumer is not None and message.attempted:
+                failed = [held for run in message.attempted for held in consumer.unsettled.remove(*run)]
+                self._settlements.abandon(consumer, ReturnReason.FAILED, IntervalSet(0, failed))
+            self._remove_consumer(key, ReturnReason.LOST if message.is_evicted or message.attempted else None)
             return
-        consumer = self._dispatcher.attached.get(key)
         if consumer is not None and consumer.no_ack:
             self._remove_consumer(key)
         elif consumer is not None:

@@ -22,6 +22,7 @@ else:  # msgspec encodes either type, but needs to know which one to decode.
     _Payload = bytes
 
 EVICTION_FORMAT = 17
+ATTEMPTED_FORMAT = 18
 MAX_RUNS = 256
 """Maximum number of position ranges in one protocol message, so that the leader can do other work between messages.
 """
@@ -182,14 +183,15 @@ class ReaderAttached(PeerMessage, frozen=True, tag=12):
 class Detach(PeerMessage, frozen=True, tag=13):
     """Client's node to queue leader: stop deliveries to ``consumer``.
 
-    With ``release``, also requeue its unacked messages. With ``is_evicted``, its node has discarded deliveries to
-    free memory, so this does not count toward the delivery limit.
+    With ``release``, also requeue its unacked messages. They use a delivery attempt if they are in ``attempted``,
+    or if that is empty. With ``is_evicted``, none of them does.
     """
 
     group: int
     consumer: int
     release: bool
     is_evicted: Annotated[bool, Since(EVICTION_FORMAT)] = False
+    attempted: Annotated[tuple[Run, ...], Since(ATTEMPTED_FORMAT)] = ()
 
 
 class Credit(PeerMessage, frozen=True, tag=14):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
+from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.amqp.constants import AMQP_PROTOCOL
 from brokers.embedded.engine.core.client import ClientChannel, ClientConsumer, Delivery, Outcome
 from brokers.embedded.engine.core.extensions import RECIPIENT, encode_recipient
@@ -147,7 +148,14 @@ class ProxyConsumers:
 
     def _send_first_window(self, leader: int, number: int, proxied: ProxyConsumer) -> None:
         proxied.window_bytes = WINDOW_BYTES
-        if not proxied.holder and (change := self._resize_window(proxied)):
+        if proxied.holder:
+            return
+        if proxied.on_attached is None and self._is_congested(proxied.consumer):
+            # Each leader change would otherwise add a window to the output that the client has not read.
+            change, proxied.window_bytes, self.drained[number] = -WINDOW_BYTES, 0, proxied
+        else:
+            change = self._resize_window(proxied)
+        if change:
             self._proxy.send(leader, m.Credit(self._proxy.group, number, 0, change))
 
     def _resize_window(self, proxied: ProxyConsumer) -> int:
@@ -195,13 +203,17 @@ class ProxyConsumers:
             self.forget(number)
         self._proxy.send_to_leader(m.Detach(self._proxy.group, number, False))
 
-    def release(self, consumer: ClientConsumer, *, is_evicted: bool = False) -> None:
-        """Remove ``consumer`` and requeue its unacked messages. For ``is_evicted``, see ``messages.Detach``."""
+    def release(self, consumer: ClientConsumer, cluster_format: int = FIRST_FORMAT) -> None:
+        """Remove ``consumer`` and requeue its unacked messages, with a request that ``cluster_format`` supports."""
         self._proxy.send_buffered()
         number = consumer_number(consumer)
         had_pending_get = self.gets.pop(number, None) is not None
         if self.forget(number) or had_pending_get:
-            self._proxy.send_to_leader(m.Detach(self._proxy.group, number, True, is_evicted))
+            is_evicted = cluster_format >= m.EVICTION_FORMAT and not (consumer.attempted or consumer.no_ack)
+            runs = to_runs(sorted(consumer.attempted)) if cluster_format >= m.ATTEMPTED_FORMAT else []
+            if len(runs) > m.MAX_RUNS:
+                runs[m.MAX_RUNS - 1 :] = [(runs[m.MAX_RUNS - 1][0], runs[-1][1])]
+            self._proxy.send_to_leader(m.Detach(self._proxy.group, number, True, is_evicted, tuple(runs)))
 
     def forget(self, number: int) -> bool:
         """Remove a consumer, or the pseudo-consumer of ``basic.get``. Return whether it was known."""

@@ -46,7 +46,7 @@ class ReturnReason(IntEnum):
     UNSENT = 0
     """The client never received the messages, so they are not marked as redelivered."""
     LOST = 1
-    """The client's node is unreachable, or has discarded deliveries to free memory.
+    """No application has failed to process the messages: the broker has caused their return.
 
     The messages are marked as redelivered, but this does not count toward the delivery limit: a flapping peer
     connection or a memory alarm must not exhaust the deliveries of a message that no application has rejected.
@@ -126,6 +126,8 @@ class Settlements:
         if message.outcome in (REQUEUE, UNSENT):
             if consumer is not None:
                 reason = ReturnReason.FAILED if message.outcome == REQUEUE else ReturnReason.UNSENT
+                if reason is ReturnReason.FAILED and is_direct(receiver):
+                    reason = ReturnReason.LOST
                 returned = [removed for run in message.runs for removed in consumer.unsettled.remove(*run)]
                 self.pending_returns.append((MessageEvent.RETURNED, receiver, reason, _split_runs(returned)))
                 if reason is ReturnReason.UNSENT:

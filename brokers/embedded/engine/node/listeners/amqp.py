@@ -55,7 +55,7 @@ SMALL_WRITE_BYTES = 64 << 10
 MIN_MEAN_PART_BYTES = 256
 """Waiting output with smaller parts is joined, because its owner is not charged for the overhead of each part."""
 STOP_READING_ABOVE_BYTES = 64 << 20
-"""Above this many unsent bytes, or its share of the memory, the node also stops reading from the socket."""
+"""Above this many unsent bytes, or its share of the memory, a client whose replies accumulate is not read."""
 READ_BYTES_RANGE = 4 << 10, 256 << 10
 """Reads are smaller when memory is low, because thousands of sockets can be readable at once."""
 FREE_MEMORY_TO_READ_SIZE_RATIO = 64
@@ -119,6 +119,8 @@ class AmqpSocket(asyncio.BufferedProtocol):
         self._backlog: deque[bytes | memoryview] = deque()
         """Output that has not been passed to the transport yet."""
         self._backlog_bytes = 0
+        self._deliveries_end = 0
+        """The output offset after the last delivery to a consumer."""
         self.is_write_deferred = False
         self._linger_timer: asyncio.TimerHandle | None = None
         self._has_sent_eof = False
@@ -345,18 +347,23 @@ class AmqpSocket(asyncio.BufferedProtocol):
         elif connection.vhost and not self._is_established:
             self._is_established = True
             self._admission.authenticated()
+        deliveries = connection.out_deliveries
         output, may_write_much = self._take_output(), self._sockets.flushed_bytes < MAX_FLUSH_BYTES
         if output:
             size = sum(map(len, output))
             connection.counts.sent += size
+            if deliveries:
+                self._deliveries_end = connection.counts.sent
             if (
                 size <= (WRITE_HIGH_WATER_BYTES if may_write_much else SMALL_WRITE_BYTES)
                 and not self._backlog
+                and not (deliveries and self._is_writing_paused)
             ):
                 self._write(transport, b"".join(output))
             else:
                 self._backlog += output if size > MIN_MEAN_PART_BYTES * len(output) else (b"".join(output),)
                 self._backlog_bytes += size
+                connection.record_unsent(deliveries, connection.counts.sent - size)
         if self._backlog and not self._is_writing_paused and not self.is_write_deferred:
             if may_write_much:
                 self._write_backlog(transport)
@@ -434,6 +441,9 @@ class AmqpSocket(asyncio.BufferedProtocol):
             parts.append(part)
             remaining -= len(part)
         self._backlog_bytes -= WRITE_HIGH_WATER_BYTES - remaining
+        self.connection.written_offset = self.connection.counts.sent - self._backlog_bytes
+        if not backlog:
+            self.connection.unsent_offsets.clear()
         self._write(transport, b"".join(parts))
         if not self._is_writing_paused:
             if not backlog:
@@ -463,9 +473,14 @@ class AmqpSocket(asyncio.BufferedProtocol):
             self._linger_timer = asyncio.get_running_loop().call_later(LINGER_TIMEOUT_S, transport.abort)
 
     def _should_read(self) -> bool:
-        """Return whether to keep reading. A client that does not read its output is eventually paused."""
-        is_backlogged = (self._is_writing_paused or bool(self._backlog)) and (
-            self.unsent_bytes > STOP_READING_ABOVE_BYTES or self.connection.is_over_share
+        """Return whether to keep reading. A client that causes replies and does not read them is eventually paused.
+
+        Unread deliveries are limited by credit, and must not hold back the client's acks, publishes and heartbeats.
+        """
+        is_backlogged = (
+            (self._is_writing_paused or bool(self._backlog))
+            and self.connection.counts.sent - self._deliveries_end > SMALL_WRITE_BYTES
+            and (self.unsent_bytes > STOP_READING_ABOVE_BYTES or self.connection.is_over_share)
         )
         return not (self.connection.is_paused or self._has_undecoded_input or is_backlogged)
 

@@ -97,7 +97,7 @@ class Revocation:
         try:
             self._metadata.authorizer(connection.principal, connection.vhost).read(ResourceKind.QUEUE, name)
         except AmqpError as error:
-            consumer.channel.fail(error)
+            consumer.channel.fail(error.attribute_to_broker())
         return True
 
     def forget(self, connection: ClientConnection) -> None:
@@ -164,7 +164,7 @@ class Revocation:
                     self.check_publish(connection, route, header)
                     yield
             except AmqpError as error:
-                channel.fail(error)
+                channel.fail(error.attribute_to_broker())
             yield
 
     def _check_exclusive_bindings(self, connection: ClientConnection, allowed: Authorizer) -> Steps:

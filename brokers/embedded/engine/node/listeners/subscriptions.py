@@ -25,7 +25,6 @@ from brokers.embedded.engine.core.metadata.handlers.names import (
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
-from brokers.embedded.engine.core.queue_protocol.messages import EVICTION_FORMAT
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.stream import check_reader
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
@@ -38,6 +37,7 @@ from brokers.embedded.engine.node.listeners.requests import (
     queue_dependency,
 )
 from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
+from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
@@ -107,7 +107,9 @@ class Subscriptions:
                 self._activity.record("consumes", consumer.channel.connection, info)
                 done(m.BasicConsumeOk(consumer.tag))
 
-        request.wait_for(queue_dependency(info, proxy), lambda: proxy.consumers.release(consumer))
+        request.wait_for(
+            queue_dependency(info, proxy), lambda: proxy.consumers.release(consumer, self._peers.format)
+        )
         proxy.consumers.attach(consumer, self._next_consumer_id(), request.step(on_attached))
 
     def get(
@@ -160,10 +162,13 @@ class Subscriptions:
     def release(self, channel: ClientChannel, consumers: Sequence[ClientConsumer]) -> None:
         """Remove a closing channel's consumers from their queues."""
         released: dict[QueueProxy, bool] = {}
-        is_evicted = channel.connection.is_evicted and self._peers.format >= EVICTION_FORMAT
+        # The management API and the links of any cluster only pass messages on, so they cannot fail to process one.
+        is_broker = channel.connection.is_direct or ORDERED_PUBLISHES in channel.connection.client_properties
         for consumer in consumers:
             if consumer.handle is not None and (proxy := self._current_proxy(consumer)) is not None:
-                proxy.consumers.release(consumer, is_evicted=is_evicted)
+                if is_broker:
+                    consumer.attempted = ()
+                proxy.consumers.release(consumer, self._peers.format)
                 released[proxy] = released.get(proxy, False) or not consumer.is_get_holder
         for proxy, consumed in released.items():
             self._on_consumer_released(channel.connection, proxy, consumed)
