@@ -20,6 +20,7 @@ from brokers.embedded.engine.control.site_rows import SiteRole as SiteRole
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE as INTERNAL_PURPOSE
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES as MAX_BYTES
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST as CONSOLE_VHOST
+from brokers.embedded.engine.core.metadata.topology import DELETED_PREFIX as DELETED_PREFIX
 from brokers.embedded.engine.core.mqtt.topics import RETAINED_QUEUE, is_mqtt_queue
 
 MEASURES: tuple[str, ...] = tuple(rows.EXPORTED_BOUNDS)

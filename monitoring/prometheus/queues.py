@@ -48,6 +48,7 @@ _COUNTERS: Final = (
     ("expired", "Messages expired"),
     ("dead_lettered", "Messages dead-lettered"),
     ("dropped", "Messages dropped or rejected because the queue was full"),
+    ("deduplicated", "Messages dropped as duplicates"),
 )
 
 EXTRA_METRICS: Final = (

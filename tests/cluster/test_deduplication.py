@@ -9,6 +9,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.cluster.harness import Cluster
+from tests.timeouts import until
 
 
 def confirm_channel(cluster: Cluster, name: str) -> BlockingChannel:
@@ -51,3 +52,12 @@ def test_each_key_is_delivered_once_across_nodes_and_leaders(cluster: Cluster, d
             cluster.control.call("transfer_leadership", {"vhost": "/", "name": "one", "target": None})
     for queue in ("one", "two"):
         assert drain_bodies(setup, queue) == [b"%d" % number for number in range(30)]
+
+    # The broker has stored this message, so a shovel between its queues must not lose it.
+    setup.queue_declare("parked", durable=True)
+    publish(setup, "", "parked", 0)
+    value = {"src-uri": "amqp://", "src-queue": "parked", "dest-uri": "amqp://", "dest-exchange": "in"}
+    cluster.control.call(
+        "set_parameter", {"vhost": "/", "component": "shovel", "name": "back", "value": value}
+    )
+    assert until(lambda: drain_bodies(setup, "one"), "the shoveled message arrives") == [b"0"]

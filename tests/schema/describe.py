@@ -346,7 +346,7 @@ def find_undescribed(schema: Schema) -> list[str]:
         for (owner, name), item in schema.items()
         if owner == "core.queue.entries"
         and item.shape.isdigit()
-        and not re.search("_(FLAG|OFFSET|PREFIX)$", name)
+        and not re.search("_(FLAG|MASK|OFFSET|PREFIX)$", name)
         if int(item.shape) not in entries.SINCE_FORMATS
     ]
     # mypyc removes ``Annotated`` from the annotations, so ``check_format`` would miss the field.

@@ -101,6 +101,7 @@ def test_a_run_does_not_depend_on_the_seeds_before_it(options: str) -> None:
         ("redeclared-lost-queue", 1),
         ("repeated-rollbacks", 2),
         ("deleted-queues", 1),
+        ("owed-dead-letters", 0),
         ("lagging-queue", 0),
         ("queue-churn", 0),
         ("held-message", 8),

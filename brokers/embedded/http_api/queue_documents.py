@@ -81,6 +81,8 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
         document["consumer_capacity"] = document["consumer_utilisation"] = row["consumer_utilisation"] or 0
         if any(row["counts"].values()):
             document["message_stats"] = statistics.message_stats(row)
+        if duplicate_count := row["counts"].get("deduplicated"):
+            document["messages_deduplicated"] = duplicate_count
         if percentiles := {measure: row[measure] for measure in EXPORTED_BOUNDS if row.get(measure)}:
             document["percentiles"] = percentiles
     return document

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content, OpenedQueue, PositionRanges, SourceKey
-from brokers.adapters.types import Queue, Replica
+from brokers.adapters.types import DELETED_PREFIX, Queue, Replica
 from brokers.backup_storage.selection import BackupScope
 
 logger = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ def list_sources(queues: Sequence[Queue], content: Content, scope: BackupScope) 
     results: list[Source] = [
         Source(queue.key, queue.leader, queue.replicas, queue.arguments, queue.messages or 0, queue.bytes)
         for queue in content.readable_queues(queues)
-        if scope.includes_queue(queue)
+        if scope.includes_queue(queue) and not queue.name.startswith(DELETED_PREFIX)
     ]
     for exchange in content.delayed_exchanges():
         if scope.includes_delayed(exchange):

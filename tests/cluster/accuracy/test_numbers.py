@@ -21,6 +21,7 @@ from typing import Any
 import httpx
 import pytest
 from django.utils.html import strip_tags
+from pika import BasicProperties
 from prometheus_client.parser import text_string_to_metric_families
 
 from brokers.embedded.http_api.server.settings import PROMETHEUS_OFFSET
@@ -267,3 +268,26 @@ def test_latencies_include_an_outage_and_the_failover_that_ends_it(target: Targe
         processing, outage_s = (confirmed_at - received_at, now() - requested_at), confirmed_at - sent_at
     eventually(lambda: reports.check("confirm_latency", [(outage_s / 2, outage_s)]))
     eventually(lambda: reports.check("processing_time", [processing]))
+
+
+def test_dropped_duplicates_are_the_confirmed_messages_that_the_queue_lacks(target: Target) -> None:
+    reports = Reports(target, "unique")
+    with channel_on(target.stack.cluster, "node2") as channel:
+        channel.queue_declare("unique", durable=True, arguments={"x-message-deduplication": True})
+        for number in range(30):
+            channel.basic_publish(
+                "", "unique", b"", BasicProperties(headers={"x-deduplication-header": number % 7})
+            )
+        assert channel.queue_declare("unique", passive=True).method.message_count == 7
+
+    def check() -> None:
+        assert "Duplicates dropped 23" in reports.text()
+        assert (
+            reports.rest()["counts"]["deduplicated"]
+            == reports.management().get("messages_deduplicated")
+            == 23
+        )
+        name = "mqconsole_queue_messages_deduplicated_total", ""
+        assert 23 in [samples.get(name) for samples in reports.scrapes("/metrics/per-object")]
+
+    eventually(check)

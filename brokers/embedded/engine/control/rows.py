@@ -437,8 +437,8 @@ class Queue:
     counts: Mapping[str, int] = field(default_factory=dict)
     """Message counters since the last leader change. A key is absent if the broker does not count it.
 
-    The keys are ``published``, ``delivered``, ``acked``, ``redelivered``, ``expired``, ``dead_lettered`` and
-    ``dropped``.
+    The keys are ``published``, ``delivered``, ``acked``, ``redelivered``, ``expired``, ``dead_lettered``,
+    ``dropped`` and ``deduplicated``.
     """
     dead_letter_reason: DiscardReason | None = None
     """The most frequent ``x-death`` reason at the last time that ``dead_letter_rate`` was above zero."""

@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.commands import Command
 from brokers.embedded.engine.core.metadata.parameters import Parameter, default_vhost
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
+from brokers.embedded.engine.core.queue.deduplication import EXEMPT_PUBLISHES
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.links.client import CHUNK_BYTES, CLIENT_BYTES, Client, LinkError
 from brokers.embedded.engine.management.base import Component
@@ -91,7 +92,13 @@ class LinkHost(Component):
             raise LinkError(f"cannot update the link's replicated state: {error.text}") from error
 
     async def connect(
-        self, uri: AmqpUri, parameter: Parameter, name: str, direct_queue: str | None = None
+        self,
+        uri: AmqpUri,
+        parameter: Parameter,
+        name: str,
+        direct_queue: str | None = None,
+        *,
+        has_local_source: bool = False,
     ) -> Client:
         """Open a connection for a link of ``parameter``. Raise ``LinkError``, ``AmqpError`` or ``OSError``.
 
@@ -104,6 +111,8 @@ class LinkHost(Component):
             "capabilities": CAPABILITIES,
             ORDERED_PUBLISHES: True,
         }
+        if has_local_source and uri.is_local:
+            properties[EXEMPT_PUBLISHES] = True
         vhost, owner = uri.vhost or default_vhost(parameter.component, parameter.vhost), parameter.owner
         if vhost.startswith(CONSOLE_VHOST):
             raise LinkError(f"access to vhost '{vhost}' refused")

@@ -293,7 +293,10 @@ class Link(ABC):
 
     async def _connect(self, end: str, uri: AmqpUri) -> Client:
         direct_queue = self.spec.direct_queue if end == "destination" else None
-        self._clients[end] = await self.host.connect(uri, self.spec.parameter, str(self), direct_queue)
+        has_local_source = any(source.is_local for source in self.spec.source_uris)
+        self._clients[end] = await self.host.connect(
+            uri, self.spec.parameter, str(self), direct_queue, has_local_source=has_local_source
+        )
         return self._clients[end]
 
     async def _serve_end(

@@ -220,6 +220,8 @@ def _queue(vhost: VHost, queue: QueueInfo, is_complete: bool) -> Row:
 
 
 def _is_exported(queue: QueueInfo, is_complete: bool) -> bool:
+    if queue.is_deleted:
+        return False
     # Like an exclusive queue, a transient session queue belongs to the connections of one node.
     return queue.home is None or (
         is_complete and queue.exclusive is None and not is_session_queue(queue.name)

@@ -92,7 +92,7 @@ class LogSource(ConfirmedReadsApi):
             for vhost in state.application_vhosts()
             for delayed, table in ((False, vhost.queues), (True, vhost.delay_queues))
             for info in table.values()
-            if info.replicas
+            if info.replicas and not info.is_deleted
         ]
         nodes, site = [*map(self._directory.node_name, state.nodes)], state.site
         return TopologySnapshot(

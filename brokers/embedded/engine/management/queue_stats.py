@@ -438,7 +438,9 @@ class QueueRows(Component):
             expire_rate=expire_rate,
             dead_letter_rate=dead_letter_rate,
             drop_rate=drop_rate,
-            counts=dict(zip(COUNTER_NAMES, counts, strict=False)),
+            counts=dict(
+                zip(COUNTER_NAMES, counts, strict=False), deduplicated=leader.publishes.duplicate_count
+            ),
             dead_letter_reason=stats.dead_letter_reason,
             discarded=discarded,
             consumer_utilisation=None if stats.utilisation is None else round(stats.utilisation, 2),

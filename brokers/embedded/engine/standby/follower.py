@@ -28,7 +28,7 @@ from brokers.embedded.engine.core.metadata.commands import DefinitionCommand
 from brokers.embedded.engine.core.metadata.replicated_definitions import SourceQueue
 from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, Site, is_replicated, is_staging
 from brokers.embedded.engine.core.metadata.site_pair import SiteReport
-from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.core.metadata.topology import DELETED_PREFIX, QueueInfo
 from brokers.embedded.engine.core.queue.following import Cuts, LogHead, ReadPosition, split_entries
 from brokers.embedded.engine.core.queue.source_entries import TERM_START, Cursor, Replicated
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
@@ -486,10 +486,14 @@ class Follower(SiteComponent):
             group: 0 if (cursor := p.cursor) is None else cursor.group for group, p in positions.items()
         }
         successors_by_group = {old: self._targets[source] for source, old in self._staged.items()}
+        queues = self._definitions.queues
+        named_sources = {
+            s for s in sources.values() if s in queues and not queues[s].name.startswith(DELETED_PREFIX)
+        }
         suspects = {
             group: successors_by_group.get(group, 0)
             for group, source in sources.items()
-            if self._site.is_primary_rolled_back or source in self._definitions.queues
+            if self._site.is_primary_rolled_back or source in named_sources
         }
         if not suspects:
             return set()

@@ -19,6 +19,8 @@ from tests.sim.system.sites.pair import Pair
 from tests.sim.system.sites.scenarios import NEEDS_THREE_NODES, SCENARIOS
 from tests.sim.system.world import ErrorCollector, Violation
 
+ONLY_BY_NAME = ("owed-dead-letters",)
+"""Drawing these scenarios too would change what the recorded regression seeds run."""
 THREE_NODE_SHARE = 0.35
 """A site with three nodes costs about four times as much CPU time."""
 
@@ -53,7 +55,7 @@ def run_seed(
     """Run one seed, print its result, and return the violated properties."""
     patch_attributes(uuid, {"uuid4": lambda: uuid.UUID(int=rng.getrandbits(128))})  # The cluster IDs.
     # Everything is drawn even if an option overrides it, so that the option reproduces the run.
-    drawn = rng.choice([*SCENARIOS, "mixed", "mixed", "mixed"])
+    drawn = rng.choice([*(name for name in SCENARIOS if name not in ONLY_BY_NAME), "mixed", "mixed", "mixed"])
     scenario = options.scenario or drawn
     counts = [3 if rng.random() < THREE_NODE_SHARE else 1 for _ in range(2)]
     nodes = 3 if scenario in NEEDS_THREE_NODES else options.nodes or counts[0], options.nodes or counts[1]

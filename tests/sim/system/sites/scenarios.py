@@ -31,7 +31,7 @@ from tests.sim.system.faults import FaultInjector
 from tests.sim.system.sites.ledger import MOVED_QUEUE, Message, Property, SiteViolation, message_id, require
 from tests.sim.system.sites.pair import Pair, stored_ids
 from tests.sim.system.sites.site import SiteWorld
-from tests.sim.system.sites.workload import DELAYED_EXCHANGE
+from tests.sim.system.sites.workload import DEAD_LETTERS, DELAYED_EXCHANGE
 
 ROLLBACK_ERROR = (
     "the primary has lost messages of %s; the standby retains its former state in the virtual host %r"
@@ -391,6 +391,29 @@ async def moved_messages(pair: Pair) -> None:
     await pair.wait(0.5, 2)
     pair.workload.start()
     await _lose_primary(pair)
+
+
+@scenario
+async def owed_dead_letters(pair: Pair) -> None:
+    """A queue is deleted while the target of its dead letters is full. They arrive after the roles have changed."""
+    site = pair.primary
+    await site.send(api.DeclareQueue("full", arguments={"x-max-length": 0, "x-overflow": "reject-publish"}))
+    arguments = {**DEAD_LETTERS, "x-dead-letter-exchange": "amq.fanout", "x-message-ttl": 0}
+    await site.send(api.DeclareQueue("owing", arguments=arguments))
+    await site.send(api.Bind(Binding("/", "amq.fanout", ResourceKind.QUEUE, "full")))
+    await _start(pair)
+    session = await pair.workload.connect(site)
+    message = pair.workload.publish(session, "owing")
+    await pair.until(lambda: not session.unconfirmed, "the message is confirmed")
+    await pair.await_sync()
+    await site.send(api.DeleteQueue("owing"))
+    async with _maybe_faults(pair):
+        await pair.wait(0, 3)
+    await pair.await_sync()
+    await pair.rng.choice([pair.switch_over, lambda: _lose_primary(pair)])()
+    await pair.primary.send(api.Bind(Binding("/", "amq.fanout", ResourceKind.QUEUE, MOVED_QUEUE)))
+    await pair.primary.send(api.DeleteQueue("full"))
+    await pair.until(lambda: bool(message.deliveries), "the dead letter is delivered")
 
 
 async def _redeclare(pair: Pair) -> None:

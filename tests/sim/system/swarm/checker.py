@@ -49,6 +49,11 @@ class Message:
         path = self.paths[queue]
         return len(path) - 1 + any(exchange.is_delayed and self.delay_ms for exchange in path)
 
+    def get_twin(self, queue: Queue) -> Message | None:
+        """Return the message because of which ``queue`` may drop this one. Only its first queue may."""
+        is_checked = "x-message-deduplication" in queue.arguments and len(self.paths[queue]) == 1
+        return self.twin if is_checked else None
+
     def __str__(self) -> str:
         return f"#{self.id} (to '{self.route.name}', sent {self.sent:.3f}, confirmed {self.confirmed:.3f})"
 
@@ -223,7 +228,7 @@ class Checker:
     def _may_be_gone(self, message: Message, queue: Queue, by: float = inf) -> bool:
         return (
             any(item.reply == "ack" and item.replied <= by for item in self._get_deliveries(message, queue))
-            or (message.twin is not None and "x-message-deduplication" in queue.arguments)
+            or message.get_twin(queue) is not None
             or self._may_remove(message, queue, by)
         )
 
@@ -245,7 +250,7 @@ class Checker:
     def _find_loss_behind(self, message: Message, exchange: Exchange, may_reject: bool) -> Queue | None:
         """Return a queue that has lost the message after ``exchange`` routed it."""
         for queue in () if self._is_destroyed(message, exchange.name) else exchange.targets:
-            twin = message.twin if "x-message-deduplication" in queue.arguments else None
+            twin = message.get_twin(queue)
             losses = [self._find_loss(item, queue) for item in (message, twin) if item]
             if all(losses) and not (may_reject and self._may_overflow(message, queue, is_rejected=True)):
                 return losses[0]
@@ -288,8 +293,7 @@ class Checker:
         elif acks > expected + (hops + 1) * faults + self.histories[queue.name].abrupt_closes:
             yield "copies", f"{subject} was acknowledged {acks} times after {faults} faults"
         has_keys = "x-cache-size" in queue.arguments and self.histories[queue.name].reported_losses is None
-        is_redriven = any(exchange.name == "from-redrive" for exchange in message.paths[queue])  # No key.
-        if has_keys and not is_redriven and message.twin and self._get_deliveries(message.twin, queue):
+        if has_keys and (twin := message.get_twin(queue)) and self._get_deliveries(twin, queue):
             yield "copies", f"{subject} was not deduplicated"
         due = message.sent + message.route.is_delayed * message.delay_ms / 1000
         if deliveries[0].time < due - self.clock_error_s:

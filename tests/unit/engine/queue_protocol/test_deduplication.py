@@ -188,3 +188,14 @@ def test_invalid_deduplication_exchange_arguments_are_rejected(arguments: dict[s
     with pytest.raises(AmqpError):
         check_deduplication_arguments(arguments)
     check_deduplication_arguments({"x-cache-size": "1", "x-cache-ttl": 5, "x-cache-persistence": "disk"})
+
+
+@pytest.mark.parametrize(("cluster_format", "expected"), [(17, 2), (18, 1)])
+def test_exempt_message_records_its_key_only_if_all_replicas_can(cluster_format: int, expected: int) -> None:
+    queue = deduplicating_queue()
+    queue.leader.publishes.cluster_format = lambda: cluster_format
+    queue.serial += 1
+    marker = DeduplicationKey(entries.EXEMPT_KEY_FLAG, b"", 0, 0, 0)
+    payload = entries.encode_publish(0, batch(queue.serial, "", {KEY_HEADER: "a"}), keys=[marker])
+    queue.leader.receive(NODE, m.Publish(1, payload))
+    assert queue.send("a") == expected

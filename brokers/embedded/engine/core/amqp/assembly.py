@@ -27,6 +27,7 @@ from brokers.embedded.engine.core.amqp.properties import (
 )
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS, check_route
 from brokers.embedded.engine.core.amqp.table import MAX_VALUES, check_value_count
+from brokers.embedded.engine.core.queue.deduplication import ENCODED_HEADER
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection
@@ -124,9 +125,9 @@ class PublishAssembler:
 def accept_header(connection: ClientConnection, header: bytes) -> bool:
     """Validate a content header and its ``user_id``, and return the value for ``is_special``.
 
-    A special message has additional routes (CC, BCC) or needs its header rewritten (BCC, direct reply-to,
-    x-death); see ``port.Router.resolve_special``. An ordinary header is cached on the connection, because
-    consecutive messages often share it. Raise ``AmqpError`` 502 or 406 if it is invalid.
+    A special message has additional routes (CC, BCC), a deduplication key, or needs its header rewritten (BCC,
+    direct reply-to, x-death); see ``port.Router.resolve_special``. An ordinary header is cached on the connection,
+    because consecutive messages often share it. Raise ``AmqpError`` 502 or 406 if it is invalid.
     """
     check_header(header)
     if len(header) > MAX_VALUES and (offset := property_offset(header, HEADERS)) is not None:
@@ -142,7 +143,9 @@ def accept_header(connection: ClientConnection, header: bytes) -> bool:
         parse_expiration(decode_properties(header).expiration or "")
     if flags & REPLY_TO and _DIRECT_REPLY in header:
         return True
-    if flags & HEADERS and (_CC in header or _BCC in header or _X_DEATH in header):
+    if flags & HEADERS and (
+        _CC in header or _BCC in header or _X_DEATH in header or ENCODED_HEADER in header
+    ):
         return True
     connection.checked_header = header
     return False

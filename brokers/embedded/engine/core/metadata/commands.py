@@ -6,13 +6,13 @@ The function in ``changes/`` that is named after a command's tag applies it, and
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Struct
 
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.formats import FormatTooOld, check_format
+from brokers.embedded.engine.core.formats import FormatTooOld, Since, check_format
 from brokers.embedded.engine.core.metadata import codec
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.global_parameters import check_global_parameter
@@ -355,6 +355,8 @@ class DeleteQueue(DefinitionCommand, frozen=True, tag="delete_queue"):
     name: str
     group: int | None = None
     reason: Reason = Reason.DELETED
+    owes_dead_letters: Annotated[bool, Since(18)] = False
+    """If true, the queue loses its name and bindings, but stays until its leader has forwarded them."""
 
 
 class DeleteQueuesOfConnection(Command, frozen=True, tag="delete_queues_of_connection"):

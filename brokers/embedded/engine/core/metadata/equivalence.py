@@ -61,8 +61,8 @@ def check_exchange_equivalent(
 
 
 def check_exclusive_access(queue: QueueInfo, connection: str) -> None:
-    """Raise ``AmqpError`` 405 if the queue is exclusive to another connection."""
-    if queue.exclusive is not None and queue.exclusive != connection:
+    """Raise ``AmqpError`` 405 if the queue is exclusive to another connection, or only forwards dead letters."""
+    if queue.exclusive not in (None, connection) or queue.is_deleted:
         raise errors.queue_locked(queue.name, queue.vhost)
 
 

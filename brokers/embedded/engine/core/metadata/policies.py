@@ -99,7 +99,7 @@ def apply_to_kinds(type_: str) -> tuple[str, str]:
 
 def effective_policy(vhost: VHost, queue: QueueInfo) -> tuple[Policy | None, Policy | None]:
     """Return the policy and the operator policy that apply to a queue."""
-    if queue.type == DELAY_QUEUE:
+    if queue.type == DELAY_QUEUE or queue.is_deleted:
         return None, None
     kinds = apply_to_kinds(queue.type)
     return (

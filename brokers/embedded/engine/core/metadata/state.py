@@ -184,14 +184,26 @@ class MetadataState:
         self._index(after)
         return [*self.remove_delay_queues(self.vhosts[before.vhost], removed), QueueChanged(before, after)]
 
-    def remove_queue(self, queue: QueueInfo, reason: Reason, *, has_successor: bool = False) -> list[Event]:
-        """Remove a queue. With ``has_successor``, its bindings stay, and the caller must reuse its name."""
-        self.relocated_groups.discard(queue.group)
+    def remove_queue(
+        self,
+        queue: QueueInfo,
+        reason: Reason,
+        *,
+        has_successor: bool = False,
+        remainder: QueueInfo | None = None,
+    ) -> list[Event]:
+        """Remove a queue. With ``has_successor``, its bindings stay, and the caller must reuse its name.
+
+        With ``remainder``, its Raft group continues as that queue.
+        """
         removed = self._release_name(queue, has_successor)
-        return [
-            *self.remove_delay_queues(self.vhosts[queue.vhost], removed),
-            QueueDeleted(queue, reason, removed),
-        ]
+        events = self.remove_delay_queues(self.vhosts[queue.vhost], removed)
+        events.append(QueueDeleted(queue, reason, removed))
+        if remainder is None:
+            self.relocated_groups.discard(queue.group)
+            return events
+        self.add_queue(remainder)
+        return [*events, QueueChanged(queue, remainder)]
 
     def _release_name(self, queue: QueueInfo, has_successor: bool) -> list[Definition]:
         vhost = self.vhosts[queue.vhost]

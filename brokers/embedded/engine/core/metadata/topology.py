@@ -33,6 +33,11 @@ CONSOLE_VHOST = "amq.console"
 """The virtual host of the console's own queues. Only ``authorization.CONSOLE_USER`` can open it."""
 DELAY_QUEUE = "delay"
 """The ``QueueInfo.type`` of a delayed exchange's internal queue, which has the same name as the exchange."""
+DELETED_PREFIX = "amq.deleted."
+"""The name prefix of a deleted queue that still has dead letters to forward. Its ``uid`` follows."""
+DELETED_NAME = "x-deleted-queue"
+"""The argument in which such a queue has its former name."""
+DELETED_QUEUE_FORMAT = 18
 
 
 class ResourceKind(StrEnum):
@@ -110,6 +115,10 @@ class QueueInfo:
     home: int | None = None
     type: str = "classic"
     uid: str = ""
+
+    @property
+    def is_deleted(self) -> bool:
+        return DELETED_NAME in self.arguments and self.name.startswith(DELETED_PREFIX)
 
     @property
     def members(self) -> tuple[int, ...]:

@@ -21,6 +21,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.mqtt import messages as mqtt
 from brokers.embedded.engine.core.mqtt.recipients import PAGE_SUFFIX, encode_recipient_field
 from brokers.embedded.engine.core.mqtt.topics import matches, strip_share, swap_separators
+from brokers.embedded.engine.core.queue.deduplication import ExemptHeader
 from brokers.embedded.engine.core.queue.entries import RETRY_FLAG
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 
@@ -236,6 +237,8 @@ class Copier:
             self._step_copies += 1
             recipient = original.recipients[original.copied_count]
             header = original.template.fill(original.header, recipient)
+            if type(original.header) is ExemptHeader:
+                header = ExemptHeader(header)
             original.copied_count += 1
             if original.copied_count == len(original.recipients):
                 self._count_waiting(self._waiting.popleft(), -1)

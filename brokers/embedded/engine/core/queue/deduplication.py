@@ -4,6 +4,8 @@ As in RabbitMQ's plugin, a queue with ``x-message-deduplication`` tracks the key
 and an exchange tracks the keys of recent messages (its *window*). A queue with ``x-cache-size`` or
 ``x-cache-ttl`` also uses a window, so a key can outlive its message.
 
+Only a client's new publish can be a duplicate. A copy of a stored message may be the last one, so it is exempt.
+
 The leader extracts the keys and writes them, with their rules, into the log entry. Applying an entry
 therefore parses no client data, and a policy or exchange change takes effect at the same point on all
 replicas.
@@ -15,17 +17,25 @@ import re
 from array import array
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+from zlib import crc32
 
 from brokers.embedded.engine.core.amqp import errors
-from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers
+from brokers.embedded.engine.core.amqp.properties import HEADERS, decode_selected_headers, property_offset
 from brokers.embedded.engine.core.amqp.routes import split_route
-from brokers.embedded.engine.core.amqp.table import Table
+from brokers.embedded.engine.core.amqp.table import Table, raw_fields
 from brokers.embedded.engine.core.messages.table_values import Arguments, type_name
-from brokers.embedded.engine.core.queue.entries import DeduplicationKey, EntryMessages
+from brokers.embedded.engine.core.queue.entries import KEY_INDEX_MASK, DeduplicationKey, EntryMessages
 
 DEDUPLICATION_HEADER: Final = "x-deduplication-header"
+ENCODED_HEADER: Final = DEDUPLICATION_HEADER.encode()
+EXEMPT_HEADER: Final = "x-deduplication-exempt"
+"""Marks an exempt message while it waits in a delayed exchange."""
+EXEMPT_PUBLISHES: Final = "mqconsole.exempt_publishes"
+"""The client property of a link whose source and destination are both in this cluster."""
 DEDUPLICATION: Final = "x-message-deduplication"
 """The queue or exchange argument that enables deduplication, and also the name of the exchange type."""
 CACHE_SIZE, CACHE_TTL = "x-cache-size", "x-cache-ttl"
@@ -54,9 +64,63 @@ MAX_EXPIRED_KEYS: Final = 8192
 """The number of keys that one ``EXPIRE_KEYS`` entry removes."""
 MIN_UNIQUE_PUBLISH_TTL_MS: Final = 60_000
 """The key lifetime that replaces the one in ``UNIQUE_PUBLISH_RULE`` while the keys use too much memory."""
+CLAIM_FORMAT: Final = 18
+MAX_HELD_KEYS = 32_768
+"""Limits the ``HeldKeys`` of one virtual host to about 20 MiB."""
+_BROKER_HEADERS: Final = (b"x-death", b"x-first-death-", b"x-last-death-", b"x-delivery-count", b"x-delay")
 
 IN_QUEUE, OWN_WINDOW = 0, 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
+
+
+class ExemptHeader(bytes):
+    """The content header of a message that is never dropped as a duplicate, on its way to a queue's proxy."""
+
+
+def exempt(header: bytes) -> bytes:
+    return ExemptHeader(header) if ENCODED_HEADER in header else header
+
+
+@dataclass
+class HeldKey:
+    connections: set[int]
+    body_checksum: int
+    headers_checksum: int
+
+
+class HeldKeys:
+    """Recognizes a consumer's retry by the keys of the unacked messages of one virtual host on this node."""
+
+    def __init__(self) -> None:
+        self._keys: WeakValueDictionary[bytes | int, HeldKey] = WeakValueDictionary()
+        """By digest. Beyond ``MAX_HELD_KEYS``, one item for a connection stands for every key."""
+
+    def hold(self, connection: int, header: bytes, body: bytes | memoryview) -> HeldKey:
+        """Record a delivery for as long as the caller retains the result."""
+        key = _header_digest(header) if len(self._keys) < MAX_HELD_KEYS else connection
+        held = self._keys.setdefault(key, HeldKey(set(), crc32(body), _checksum_headers(header)))
+        held.connections.add(connection)
+        return held
+
+    def is_retry(self, connection: int, header: bytes, body: bytes) -> bool:
+        if not self._keys or (held := self._keys.get(_header_digest(header))) is None:
+            return connection in self._keys
+        # Some frameworks publish on a second connection. Unlike a repetition, their copy has an attempt counter.
+        return connection in held.connections or (
+            held.headers_checksum != _checksum_headers(header) and held.body_checksum == crc32(body)
+        )
+
+
+def _header_digest(header: bytes) -> bytes:
+    return _digest(decode_selected_headers(header, DEDUPLICATION_HEADERS)) or b""
+
+
+def _checksum_headers(header: bytes) -> int:
+    """Return a checksum of the application's headers that does not depend on their order."""
+    fields = () if (offset := property_offset(header, HEADERS)) is None else raw_fields(header, offset)
+    return sum(
+        crc32(header[start:end]) for name, start, end in fields if not name.startswith(_BROKER_HEADERS)
+    )
 
 
 class DeduplicationRule(NamedTuple):
@@ -221,11 +285,21 @@ class DeduplicationCache:
             del self._positions[self._in_queue.popitem(last=False)[1]]
         return False
 
+    def claim(self, key: DeduplicationKey, position: int, stamp: int) -> None:
+        """Record the key of an exempt message, which takes it over from any earlier message in the queue."""
+        if (previous := self.find_position(key)) is not None:
+            self.release(previous, previous + 1)
+        self.check_duplicate(key, position, stamp)
+
+    def find_position(self, key: DeduplicationKey) -> int | None:
+        """Return the position of the message that holds ``key``. The keys of a window have none."""
+        return self._positions.get(key.digest) if key.scope == IN_QUEUE else None
+
     def count_repeated(self, keys: Iterable[DeduplicationKey], stamp: int) -> int:
         """Return how many messages at the start of a batch have a unique key that was seen before."""
         window, count = self._windows.get(UNIQUE_PUBLISH_RULE.scope), 0
         for key in keys:
-            if window is None or key.batch_index > count:
+            if window is None or key.batch_index & KEY_INDEX_MASK > count:
                 break
             if key.scope == UNIQUE_PUBLISH_RULE.scope and stamp < window.get(key.digest, 0):
                 count = key.batch_index + 1

@@ -79,6 +79,12 @@ FORWARDED_FLAG: Final = 0x0004
 """Set in ``PublishHead.flags`` if the batch has one message, which its source removes after the confirm."""
 HIGH_PRIORITY_FLAG: Final = 0x0002
 """Set in ``PublishHead.flags`` by the leader of a quorum queue if the batch has a high-priority message."""
+KEY_INDEX_MASK: Final = (1 << 30) - 1
+"""The part of ``DeduplicationKey.batch_index`` without flags. Older releases ignore a key that has a flag."""
+EXEMPT_KEY_FLAG: Final = 1 << 30
+"""Marks an empty key, with which a proxy reports to the leader that the message has an ``ExemptHeader``."""
+CLAIM_KEY_FLAG: Final = 1 << 31
+"""Marks a key that is recorded, but never drops its message. It needs ``deduplication.CLAIM_FORMAT``."""
 
 
 class EntryLost(LookupError):

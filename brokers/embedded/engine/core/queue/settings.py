@@ -111,6 +111,8 @@ class QueueSettings:
     """
     stream: bool = False
     is_auto_delete: bool = False
+    is_deleted: bool = False
+    is_delay_queue: bool = False
     consumer_timeout: int | None = None
     """The time that a consumer may leave a message unacked. None uses the node's setting."""
     deduplication: DeduplicationRule | None = None
@@ -231,6 +233,7 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
         gate=reader.gate(),
         group_header=reader.text("group-header"),
         expires_messages=type_ != DELAY_QUEUE,
+        is_delay_queue=type_ == DELAY_QUEUE,
     )
 
 

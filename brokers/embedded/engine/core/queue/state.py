@@ -468,10 +468,12 @@ class QueueState:
         messages = entries.EntryMessages(payload)
         dropped = -1
         for key in entries.decode_keys(payload):
-            batch_index = key.batch_index
-            if dropped < batch_index < accepted and self.keys.check_duplicate(
-                key, base + batch_index, messages.stamp
-            ):
+            batch_index = key.batch_index & ~entries.CLAIM_KEY_FLAG
+            if not dropped < batch_index < accepted:
+                continue
+            if key.batch_index & entries.CLAIM_KEY_FLAG:
+                self.keys.claim(key, base + batch_index, messages.stamp)
+            elif self.keys.check_duplicate(key, base + batch_index, messages.stamp):
                 dropped = batch_index
                 self._settle(
                     [(base + batch_index, base + batch_index + 1)],

@@ -37,7 +37,7 @@ from brokers.embedded.engine.core.queue.state import (
     Returned,
 )
 
-MAX_PENDING_DEAD_LETTERS: Final = 65_536
+MAX_PENDING_DEAD_LETTERS = 65_536
 """When this many messages wait to be dead-lettered, expiry and drop-head overflow pause."""
 MAX_UNROUTABLE_DELAY_MS = 10_000
 """An unroutable dead letter that its queue's strategy retains is checked after a growing delay, up to this one."""
@@ -194,7 +194,7 @@ class ExpiryAndLimits:
             not accepted
             and bool(entries.batch_flags(batch) & entries.FORWARDED_FLAG)
             and self.settings.dead_letters_rejected_publishes
-            and self._has_dead_letter_capacity
+            and self.has_dead_letter_capacity
         )
         self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0, is_overflow))
         return repeated_count + (count if is_overflow else accepted)
@@ -379,7 +379,7 @@ class ExpiryAndLimits:
         )
         self._dispatcher.check_expiry = self._classify_expiry if expiring else None
         if self.may_exceed_limit and not self.awaits_requeues:
-            self.may_exceed_limit = self.drops_head and self._has_dead_letter_capacity and self._drop_excess()
+            self.may_exceed_limit = self.drops_head and self.has_dead_letter_capacity and self._drop_excess()
 
     def after_deliveries(self, done: bool, count_consumers: Callable[[], int]) -> bool:
         """Drop expired and excess messages. Return whether work remains for another event loop iteration.
@@ -394,7 +394,7 @@ class ExpiryAndLimits:
             self.due = min(self.due, resume_at)
         elif self._now < self.retry_forwarding_at:
             self.due = min(self.due, self.retry_forwarding_at)
-        if dispatcher.check_expiry is not None and self._has_dead_letter_capacity:
+        if dispatcher.check_expiry is not None and self.has_dead_letter_capacity:
             if done:
                 self._first_unoffered = NEVER
             # Otherwise, a trickle of high-priority messages would keep all older ones from expiring.
@@ -412,15 +412,15 @@ class ExpiryAndLimits:
             self._remove_dead_lettered(self._pending_dead_letters)
             self._pending_dead_letters.clear()
         has_more = False
-        if dispatcher.recipients is not None and self._has_dead_letter_capacity:
+        if dispatcher.recipients is not None and self.has_dead_letter_capacity:
             has_more = self._expire_behind_head(dispatcher.recipients)
         if dispatcher.expired:
             self.drop_or_dead_letter(SettleOutcome.EXPIRE, dispatcher.expired)
             dispatcher.expired = []
             has_more = True
-        if done and self.drops_head and self._has_dead_letter_capacity:
+        if done and self.drops_head and self.has_dead_letter_capacity:
             has_more |= self._drop_excess()
-        if dispatcher.recipients is not None and self._has_dead_letter_capacity:
+        if dispatcher.recipients is not None and self.has_dead_letter_capacity:
             has_more |= dispatcher.recipients.enforce_limits(self, dispatcher, done)
         if self._needs_recount:
             self._needs_recount = self.unready.is_strict and not dispatcher.recount_ready_bytes()
@@ -449,6 +449,15 @@ class ExpiryAndLimits:
         self.due = min(self.due, index.due)
         return False
 
+    def expire_if_due(self, position: int) -> None:
+        """Remove an expired message before it reaches the head, which frees its deduplication key."""
+        dispatcher, run = self._dispatcher, (position, position + 1)
+        may_expire = dispatcher.check_expiry is not None and position not in dispatcher.held
+        if may_expire and self._classify_expiry(*run)[1] and dispatcher.settle(None, [run]):
+            self.drop_or_dead_letter(SettleOutcome.EXPIRE, [run])
+            if dispatcher.recipients is not None:
+                dispatcher.recipients.remove(position)
+
     def purge(self, runs: list[Run]) -> None:
         if runs:
             self._record_event(MessageEvent.PURGED, None, runs)
@@ -475,7 +484,7 @@ class ExpiryAndLimits:
         return self.settings.is_bounded and self.settings.overflow is Overflow.DROP_HEAD
 
     @property
-    def _has_dead_letter_capacity(self) -> bool:
+    def has_dead_letter_capacity(self) -> bool:
         return len(self._state.dying) < MAX_PENDING_DEAD_LETTERS or self.settings.dead_letter_exchange is None
 
     def _drop_excess(self) -> bool:
@@ -636,6 +645,10 @@ class ExpiryAndLimits:
             version = self._routing_version if is_unroutable else -1
             heappush(self._deferred_dead_letters, (self._now + delay_ms, position, delay_ms, version))
             self.due = min(self.due, self._now + delay_ms)
+
+    def retry_deferred_dead_letters(self) -> None:
+        self._pending_dead_letters.extend(sorted([item[1] for item in self._deferred_dead_letters]))
+        self._deferred_dead_letters.clear()
 
     @property
     def holds_unroutable(self) -> bool:

@@ -213,6 +213,7 @@ class QueueLeader:
         self.delete_reason = state.closed
         """Set when the close entry is applied, until ``take_delete_reason`` returns it."""
         self._delete_deadline = NEVER
+        self._has_released_name = False
         self._backlog: deque[Callable[[], None]] = deque()
         """Proxy messages and node events that wait, in order, behind a deferred message (see ``defer``)."""
         self._entries_before_publishes = 0
@@ -293,7 +294,8 @@ class QueueLeader:
             action(node)
 
     def _dispatch(self, node: int, message: m.Message) -> None:
-        if self.commands.closed:
+        # A new leader of a closed queue needs the handshakes, or it would never retry its dead letters.
+        if self.commands.closed and not isinstance(message, (m.Resuming, m.Resumed)):
             return
         if node in self._handshakes.unanswered and not self._handshakes.is_reply(node, message):
             return
@@ -452,6 +454,7 @@ class QueueLeader:
             self.consumer_nodes.on_committed()
         elif isinstance(result, Closed):
             self.delete_reason = result.reason
+            self.limits.retry_deferred_dead_letters()
         self.limits.applied(index, result)
         replies = self.outbox.on_commit.pop(index, None)
         if replies is not None:
@@ -486,16 +489,20 @@ class QueueLeader:
         )
 
     def take_delete_reason(self, now: int) -> Reason | None:
-        """Return ``delete_reason``, which must be set, and clear it if the node may delete the queue ``now`` (ms).
+        """Return ``delete_reason``, which must be set, if the node must delete the queue ``now`` (ms).
 
-        An auto-delete queue first forwards the messages that its last consumer has rejected. The wait is limited,
-        because that consumer's ``cancel-ok`` or ``close-ok`` waits for the deletion.
+        The queue first forwards its dead letters. Clients wait for the deletion, so if that takes too long, the
+        reason is returned twice: to release the queue's name, and when the dead letters have left.
         """
         reason = Reason(self.delete_reason)
-        if reason is Reason.UNUSED and self.limits.is_forwarding:
+        if self.commands.owes_dead_letters:
+            if self._has_released_name:
+                return None
             self._delete_deadline = min(self._delete_deadline, now + CLOSE_GRACE_MS)
             if now < self._delete_deadline:
                 return None
+            self._has_released_name, self._delete_deadline = True, NEVER
+            return reason
         self.delete_reason, self._delete_deadline = "", NEVER
         return reason
 
@@ -644,6 +651,10 @@ class QueueLeader:
             self.compactor.maybe_start(OVER_SHARE_EXCESS_BYTES)
         if limits.is_queue_expired:
             self.commands.close(Reason.EXPIRED)
+        elif limits.settings.is_deleted:
+            self.commands.close(Reason.DELETED)
+        if self.state.closed and done and not has_more and limits.has_dead_letter_capacity:
+            return self.commands.discard_unexpired()
         return has_more
 
     def _serve_commands(self, now: int, close_deadline: int) -> bool:

@@ -313,6 +313,7 @@ class QueryResponse(PeerMessage, frozen=True, tag=24):
     request: int
     ready: int
     consumers: int
+    owes_dead_letters: Annotated[bool, Since(18)] = False
 
 
 class Hello(PeerMessage, frozen=True, tag=25):

@@ -15,6 +15,7 @@ from brokers.embedded.engine.core.histograms import Histogram, RecentHistogram, 
 from brokers.embedded.engine.core.messages.table_values import string_argument
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.consumers import WINDOW_BYTES
+from brokers.embedded.engine.core.queue.deduplication import ENCODED_HEADER, HeldKey
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import EXPIRATION_FLAG, FLAGS_OFFSET
@@ -64,6 +65,8 @@ class ProxyConsumer:
         """The bytes that the leader may send before it gets more credit."""
         self.delivered_at: dict[int, float] = {}
         """The time at which each unacked message was passed to the consumer, by position."""
+        self.held_keys: dict[int, HeldKey] = {}
+        """Keeps the deduplication keys of unacked messages in ``HeldKeys``, by position."""
         self.processing_times = RecentHistogram(Histogram)
 
 
@@ -375,12 +378,19 @@ class ProxyConsumers:
             delivered_at, now = proxied.delivered_at, self._proxy.measurements.clock()
             for delivery in batch:
                 delivered_at[delivery[0]] = now
+                if ENCODED_HEADER in delivery[3] and proxied.start is None:
+                    proxied.held_keys[delivery[0]] = self._proxy.publishes.backlog.held_keys.hold(
+                        id(consumer.channel.connection), delivery[3], delivery[4]
+                    )
 
     def record_settlement(self, number: int, positions: Sequence[int], outcome: Outcome) -> None:
         """Record the processing time of messages that consumer ``number`` has just settled."""
         proxied = self.by_number.get(number)
         if proxied is None or not (delivered_at := proxied.delivered_at):
             return
+        if proxied.held_keys:
+            for position in positions:
+                proxied.held_keys.pop(position, None)
         measurements = self._proxy.measurements
         now = measurements.clock()
         for started_at, count in count_values(list(map(delivered_at.pop, positions, repeat(None)))):

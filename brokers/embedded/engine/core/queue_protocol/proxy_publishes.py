@@ -11,10 +11,17 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from brokers.embedded.engine.core.amqp.properties import EXPIRATION
+from brokers.embedded.engine.core.amqp.table import encode_field
 from brokers.embedded.engine.core.client import ConfirmSink
+from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.messages.sampling import Sampler
 from brokers.embedded.engine.core.queue import entries
-from brokers.embedded.engine.core.queue.deduplication import create_unique_key
+from brokers.embedded.engine.core.queue.deduplication import (
+    EXEMPT_HEADER,
+    ExemptHeader,
+    HeldKeys,
+    create_unique_key,
+)
 from brokers.embedded.engine.core.queue_protocol import messages as m
 
 if TYPE_CHECKING:
@@ -124,6 +131,7 @@ class VhostBacklog:
     def __init__(self, node: PublishBacklog, usage: VhostUsage) -> None:
         self.node = node
         self.usage = usage
+        self.held_keys = HeldKeys()
         self.size = 0
         self.sent_bytes = 0
         self.exempt_bytes = 0
@@ -211,6 +219,8 @@ class ProxyPublishes:
         if self.copier is not None and not is_copy:
             self.copier.add(sink, tag, route, header, body)
             return
+        if type(header) is ExemptHeader:
+            header = self._mark_exempt(header)
         header_size, body_size = len(header), len(body)
         self._parts += (entries.message_prefix(route, header), route, header, body)
         self._size += entries.MESSAGE_PREFIX + len(route) + header_size + body_size
@@ -230,6 +240,13 @@ class ProxyPublishes:
             self.close_batch()
         if not self._proxy.is_flush_scheduled:  # This saves a call for each message.
             self._proxy.schedule_flush()
+
+    def _mark_exempt(self, header: bytes) -> bytes:
+        """Exempt the next message from deduplication, and return the header to store."""
+        self._keys.append(entries.DeduplicationKey(len(self.ends) | entries.EXEMPT_KEY_FLAG, b"", 0, 0, 0))
+        if not self._proxy.settings.is_delay_queue:
+            return header
+        return rewrite_header(header, {EXEMPT_HEADER: encode_field(EXEMPT_HEADER, True)})
 
     def add_unique(
         self,

@@ -33,6 +33,8 @@ class ProxyRequests:
     def __init__(self, proxy: QueueProxy) -> None:
         self._proxy = proxy
         self._next_request = 0
+        self.owes_dead_letters = False
+        """True if the leader has closed the queue, but could not forward all of its dead letters in time."""
         self.pending: dict[int, _PendingRequest] = {}
         self.limit_callbacks: dict[int, Callable[[], None]] = {}
         """Callbacks that wait for the leader to apply a prefetch limit, by request number."""
@@ -92,6 +94,7 @@ class ProxyRequests:
             self._proxy.send(node, request.message)
 
     def on_query_response(self, node: int, message: m.QueryResponse) -> None:
+        self.owes_dead_letters |= message.owes_dead_letters
         if message.request in self.pending:
             self.pending.pop(message.request).done(message.ready, message.consumers)
         elif message.request in self.limit_callbacks:

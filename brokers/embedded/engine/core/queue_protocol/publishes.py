@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
-from operator import attrgetter
 
 from brokers.embedded.engine.core.queue import entries
-from brokers.embedded.engine.core.queue.deduplication import IN_QUEUE, DeduplicationRule, extract_keys
+from brokers.embedded.engine.core.queue.deduplication import (
+    CLAIM_FORMAT,
+    IN_QUEUE,
+    DeduplicationRule,
+    extract_keys,
+)
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
 from brokers.embedded.engine.core.queue.entries import DeduplicationKey, EntryMessages
 from brokers.embedded.engine.core.queue.journal import MessageEvent
@@ -39,6 +43,9 @@ class Publishes:
         self._outbox = outbox
         self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
+        self.cluster_format: Callable[[], int] = lambda: CLAIM_FORMAT
+        self.duplicate_count = 0
+        """The number of messages that this leader has dropped as duplicates."""
         self.is_held: Callable[[], bool] = bool
         """Returns whether confirms must wait, because the standby site may have taken over (see ``site_guard``)."""
         self.traffic: defaultdict[tuple[int, int], int] = defaultdict(int)
@@ -118,10 +125,23 @@ class Publishes:
         self.has_seen_high_priority |= is_high
         keys = self._deduplication_keys(batch)
         if unique_keys:
-            keys = sorted(unique_keys + keys, key=attrgetter("batch_index"))
+            keys = self._merge_keys(unique_keys, keys)
         self._batch_properties.append((keys, is_high))
         self._uncommitted_sizes.append(count)
         self.uncommitted_count += count
+
+    def _merge_keys(
+        self, attached: list[DeduplicationKey], extracted: list[DeduplicationKey]
+    ) -> list[DeduplicationKey]:
+        """Combine the keys that the proxy has attached with those from the headers, in message order."""
+        indexes = {key.batch_index for key in attached}
+        keys = [key for key in attached if not key.batch_index & entries.EXEMPT_KEY_FLAG]
+        for key in extracted:
+            if key.batch_index | entries.EXEMPT_KEY_FLAG not in indexes:
+                keys.append(key)
+            elif self.cluster_format() >= CLAIM_FORMAT:
+                keys.append(key._replace(batch_index=key.batch_index | entries.CLAIM_KEY_FLAG))
+        return sorted(keys, key=lambda item: item.batch_index & entries.KEY_INDEX_MASK)
 
     def _deduplication_keys(self, batch: bytes) -> list[DeduplicationKey]:
         """Extract the batch's deduplication keys.
@@ -142,6 +162,9 @@ class Publishes:
 
     def _take_entry(self, now: int) -> bytes:
         keys, is_high = self._batch_properties.popleft()
+        for key in keys:
+            if (position := self._state.keys.find_position(key)) is not None:
+                self._limits.expire_if_due(position)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
         accepted_count = self._limits.admit(self.batches[0], repeated_count)
         return entries.encode_publish(now, entries.take_batch(self.batches), accepted_count, keys, is_high)
@@ -193,5 +216,6 @@ class Publishes:
         first, end = published.base, published.base + published.size
         for low, high in (*state.settled.gaps(first, end), (end, end)):
             if first < low:
+                self.duplicate_count += low - first
                 self._recorder.record_run(MessageEvent.REPEATED, None, first, low)
             first = high

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 from brokers.embedded.engine.core.queue_protocol.settlements import MAX_RUNS_PER_ENTRY, Settlements
 
 CLOSE_GRACE_MS: Final = 3000
-"""The max time that an ``if-empty`` delete or an auto-deletion waits for outgoing messages to leave the queue."""
+"""The max time that a deletion waits for outgoing messages to leave the queue."""
 PREPARE_TTL_MS: Final = 5000
 """The time that a ``Close`` is valid after its ``Prepare``. Must stay below ``lease.MAX_EFFECT_DELAY_S``."""
 NO_NODE: Final = 0
@@ -61,6 +61,9 @@ class QueueCommands:
         """
         self._pending_close_reason: Reason | None = None
         self.close_deadline = NEVER
+        self.close_replies: dict[int, m.QueryResponse] = {}
+        """The reply to ``Close``, by node, while it waits for the dead letters."""
+        self._may_expire = True
         self.purges: deque[tuple[int, int, int, int]] = deque()
         """``(node, request number, end position, messages purged so far)`` for each purge in progress."""
         self._prepared: dict[tuple[int, int], tuple[int, int]] = {}
@@ -166,7 +169,32 @@ class QueueCommands:
         self._settlements.acks_due = (
             1  # Due at once: pending acks and the response must precede the deletion.
         )
-        self._outbox.after_settlement.append((node, response))
+        is_empty = not (self._state.messages or self._publishes.uncommitted_count)
+        if is_empty or self._limits.settings.dead_letter_exchange is None:
+            self._outbox.after_settlement.append((node, response))
+        else:
+            self.close_replies[node] = response
+
+    @property
+    def owes_dead_letters(self) -> bool:
+        """True if the closed queue may have rejected or expired messages that their targets have not stored."""
+        state = self._state
+        is_undecided = self._may_expire or bool(self._dispatcher.settling)
+        count = state.messages if is_undecided else len(state.dying)
+        return count > 0 and self._limits.settings.dead_letter_exchange is not None
+
+    def discard_unexpired(self) -> bool:
+        """Purge a closed queue after the expired messages have left its head. Return whether that starts now.
+
+        The others would expire too while the queue waits for the targets of its dead letters.
+        """
+        is_first, self._may_expire = self._may_expire, False
+        if not (is_first and self.owes_dead_letters):
+            return False
+        dispatcher = self._dispatcher
+        self._limits.purge(dispatcher.settle(None, [*dispatcher.held.runs(), *dispatcher.parked.runs()]))
+        self.purges.append((NO_NODE, 0, self._state.next_position, 0))
+        return True
 
     def _count_outgoing(self) -> int:
         """Count the messages that RabbitMQ would already have removed, but that a deletion would still lose.
@@ -199,6 +227,7 @@ class QueueCommands:
 
     def drop_node(self, node: int) -> None:
         """Drop the purges and ``Prepare`` requests that ``node`` sent before it reconnected."""
+        self.close_replies.pop(node, None)
         self.purges = deque(purge for purge in self.purges if purge[0] != node or purge[3])
         for position, (owner, _, end, count) in enumerate(list(self.purges)):
             # A purge that has begun must finish, because its bytes are already accounted for.

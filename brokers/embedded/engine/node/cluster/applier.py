@@ -6,6 +6,7 @@ from functools import partial
 
 from brokers.embedded.engine.core.metadata import commands, events
 from brokers.embedded.engine.core.metadata.redeclarations import get_added_subject
+from brokers.embedded.engine.core.metadata.site import is_staging
 from brokers.embedded.engine.core.metadata.topology import NodeInfo
 from brokers.embedded.engine.core.raft.records import KIND_DATA, METADATA_GROUP, Entry, Snapshot
 from brokers.embedded.engine.core.raft.types import Role, RoleChange
@@ -114,7 +115,7 @@ class Applier:
         if isinstance(event, events.QueueCreated):
             with self._queues.fences.guard(event.info.group):
                 self._lifecycle.queue_created(event.info)
-        elif isinstance(event, events.QueueDeleted):
+        elif isinstance(event, events.QueueDeleted) and event.info.group not in self._metadata.state.by_group:
             if event.reason is events.Reason.NODE_GONE:
                 self._broker.topology.close_owner(event.info)
             # One command can delete thousands of queues. No route leads to them any more, so the rest can wait.
@@ -131,7 +132,9 @@ class Applier:
             self._queues.changed_groups.add(event.after.group)
             self._queues.stale_stats.add(event.after.group)
             self._memberships.queue_changed(event.before, event.after)
-            if (event.before.vhost, event.before.name) != (event.after.vhost, event.after.name):
+            if event.after.is_deleted and not (event.before.is_deleted or is_staging(event.before)):
+                self._lifecycle.name_released(event.before, event.after)
+            elif (event.before.vhost, event.before.name) != (event.after.vhost, event.after.name):
                 self._lifecycle.queue_renamed(event.after)
         elif isinstance(event, events.SiteChanged):
             self._lifecycle.site_changed(event.before, event.after)

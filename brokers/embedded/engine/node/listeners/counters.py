@@ -214,7 +214,7 @@ class Counters:
         """Count the events of a command that was submitted through this node."""
         for event in events:
             self.created += isinstance(event, QueueCreated)
-            self.deleted += isinstance(event, QueueDeleted)
+            self.deleted += isinstance(event, QueueDeleted) and not event.info.is_deleted
 
     def add_queue_counts(self, queue_type: str, now: QueueCounts, previous: QueueCounts) -> None:
         """Add the growth of a queue's counters, from ``previous`` to ``now``, to the totals of ``queue_type``."""

@@ -124,7 +124,7 @@ def _topology_events(
                     "members": members,
                 },
             )
-        case events.QueueDeleted(info) if info.type != DELAY_QUEUE:
+        case events.QueueDeleted(info) if info.type != DELAY_QUEUE and not info.is_deleted:
             yield from _definition_events("deleted", event.removed)
             yield "queue.deleted", _queue_headers(info)
         case events.VHostCreated(name):

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.metadata.handlers.names import authorize_publi
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, QueueInfo
 from brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.queue.deduplication import DEDUPLICATION_HEADER
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.consistent_hash import lazy_headers
 from brokers.embedded.engine.core.routing.delayed import get_delay_ms
@@ -39,6 +40,7 @@ from brokers.embedded.engine.node.queues.targets import (
     ComputedTarget,
     ConfirmAggregator,
     FanoutTarget,
+    KeyedTarget,
     QueueTarget,
     RewritingTarget,
     SampledTarget,
@@ -167,6 +169,8 @@ class PublishRouter:
             target: Target = self._target(connection, exchange, key, header, keys, budget)
         else:
             target = connection.routes.get(route) or self.resolve(channel, route)
+        if DEDUPLICATION_HEADER in headers:
+            target = KeyedTarget(target, self._queues.get_backlog(connection.vhost).held_keys)
         is_direct_reply = properties.reply_to == DIRECT_REPLY_TO
         strips_bcc = BCC in headers
         if strips_bcc and self._is_delayed(connection.vhost, route, headers):

@@ -9,6 +9,8 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec import structs
+
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.constants import DIRECT_REPLY_TO
@@ -159,15 +161,15 @@ class TopologyRequests:
         self.with_lease(request, self._cluster, lambda: request.finish(None))
         return request
 
-    def delete_closed(self, info: QueueInfo, reason: Reason) -> None:
+    def delete_closed(self, info: QueueInfo, reason: Reason, *, owes_dead_letters: bool) -> None:
         """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""
 
         def delete() -> None:
             if info.group in self._metadata.state.by_group:
-                command = commands.DeleteQueue(info.vhost, info.name, info.group, reason)
+                command = commands.DeleteQueue(info.vhost, info.name, info.group, reason, owes_dead_letters)
                 self._submit(command, lambda result: None)
 
-        if reason is Reason.DELETED:
+        if reason is Reason.DELETED and not info.is_deleted:
             self._loop.call_later(CLIENT_DELETE_GRACE_S, delete)
         else:
             delete()
@@ -384,7 +386,15 @@ class TopologyRequests:
                             info.vhost,
                         ),
                     )
-                self._execute(request, query.then(messages, consumers), retry)
+                decision = query.then(messages, consumers)
+                # A proxy that has ended answers without the leader, which may still be forwarding.
+                if query.action == "close" and isinstance(decision, Commit):
+                    renamed = self._metadata.state.by_group.get(info.group, info)
+                    is_owing = proxy.requests.owes_dead_letters or renamed.is_deleted
+                    decision = Commit(
+                        structs.replace(decision.command, owes_dead_letters=is_owing), decision.then
+                    )
+                self._execute(request, decision, retry)
 
         if proxy.crashed:
             answer(0, 0)

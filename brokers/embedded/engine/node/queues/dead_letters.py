@@ -19,8 +19,9 @@ from brokers.embedded.engine.core.messages.dead_lettering import (
     is_cycle,
 )
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, DELETED_NAME, QueueInfo
 from brokers.embedded.engine.core.pacing import STEP_S
+from brokers.embedded.engine.core.queue.deduplication import exempt
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import (
     MAX_UNROUTABLE_DELAY_MS,
@@ -110,7 +111,7 @@ class DeadLettering:
         dead_letter = build_dead_letter(
             message.route,
             message.header,
-            queue=info.name,
+            queue=str(info.arguments[DELETED_NAME]) if info.is_deleted else info.name,
             reason=REASONS[message.outcome],
             seconds=message.stamp // 1000,
             exchange=settings.dead_letter_exchange or "",
@@ -142,12 +143,15 @@ class DeadLettering:
             )
         if len(targets) < len(queues):
             self._report_cycle(info, dead_letter)
-        if not targets and (position is None or queues or not settings.keeps_unroutable):
+        # An unroutable dead letter is owed to no queue, so it does not outlive its own.
+        keeps_unroutable = settings.keeps_unroutable and not publisher.leader.state.closed
+        if not targets and (position is None or queues or not keeps_unroutable):
             publisher.leader.limits.count_discards("no_route", 1)
+        header = exempt(dead_letter.header)
         if position is None:
-            publisher.unstored.forward(None, proxies, dead_letter.route, dead_letter.header, message.body)
-        elif queues or not settings.keeps_unroutable:
-            publisher.forwarder.send(position, proxies, dead_letter.route, dead_letter.header, message.body)
+            publisher.unstored.forward(None, proxies, dead_letter.route, header, message.body)
+        elif queues or not keeps_unroutable:
+            publisher.forwarder.send(position, proxies, dead_letter.route, header, message.body)
         else:
             publisher.report_once("no queue is bound to its dead-letter exchange with the routing key")
             delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)

@@ -22,6 +22,7 @@ from brokers.embedded.engine.core.messages.dead_lettering import rewrite_header
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.pacing import STEP_S
+from brokers.embedded.engine.core.queue.deduplication import EXEMPT_HEADER, exempt
 from brokers.embedded.engine.core.queue.entries import SettleOutcome, split_messages
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -231,9 +232,14 @@ class DelayReleaser:
         extra_keys = sender_routes(headers)
         headers[DELAY_HEADER] = -parse_delay(headers.get(DELAY_HEADER))
         header = rewrite_header(
-            header, {DELAY_HEADER: encode_field(DELAY_HEADER, headers[DELAY_HEADER])}, frozenset({BCC})
+            header,
+            {DELAY_HEADER: encode_field(DELAY_HEADER, headers[DELAY_HEADER])},
+            frozenset({BCC, EXEMPT_HEADER}),
         )
-        _, key = split_route(route)
+        exchange, key = split_route(route)
+        # A client's publish is checked once: by its exchange on arrival, or else by its queues now.
+        if EXEMPT_HEADER in headers or exchange in self._metadata.state.deduplication_rules(self._info.group):
+            header = exempt(header)
         vhost = self._metadata.state.vhosts.get(self._info.vhost)
         targets: tuple[QueueInfo, ...] = ()
         if vhost is not None and self._info.name in vhost.exchanges:

@@ -7,10 +7,17 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
+from msgspec import structs
+
 from brokers.embedded.engine.core.metadata import events
 from brokers.embedded.engine.core.metadata.policies import effective_policy, merge_policies
 from brokers.embedded.engine.core.metadata.site import Site, is_replicated
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, DELAY_QUEUE, QueueInfo
+from brokers.embedded.engine.core.metadata.topology import (
+    CONSOLE_VHOST,
+    DELAY_QUEUE,
+    DELETED_QUEUE_FORMAT,
+    QueueInfo,
+)
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -116,6 +123,11 @@ class QueueLifecycle:
                 ),
             )
 
+    def name_released(self, before: QueueInfo, after: QueueInfo) -> None:
+        """End a deleted queue for its clients. Its leader continues: a new one would repeat dead letters."""
+        self._sockets.cancel_consumers(self._queues.remove_proxy(before, events.Reason.DELETED))
+        self.reconfigure([after])
+
     def queue_renamed(self, info: QueueInfo) -> None:
         """Give a queue that a standby has renamed the settings and the leader that its new name calls for."""
         self._delays.remove(info.group)
@@ -159,8 +171,8 @@ class QueueLifecycle:
         settings = resolve_settings(info.arguments, info.type, merge_policies(policy, operator))
         for extension in self._queues.extensions:
             settings = extension.adapt_settings(info, settings)
-        if info.auto_delete:
-            settings = replace(settings, is_auto_delete=True)
+        if info.auto_delete or info.is_deleted:
+            settings = replace(settings, is_auto_delete=True, is_deleted=info.is_deleted)
         self._queues.configure(info.group, settings, (names[0], names[1]))
 
     def close_crashed(self) -> None:
@@ -195,5 +207,11 @@ class QueueLifecycle:
     def on_closed(self, group: int, reason: events.Reason) -> None:
         """Delete a queue from the metadata after its leader on this node has stopped accepting operations."""
         info = self._metadata.state.by_group.get(group)
-        if info is not None:
-            self._broker.topology.delete_closed(info, reason)
+        leader = self._queues.replicas[group].leader
+        if info is None or leader is None:
+            return
+        is_owing = leader.commands.owes_dead_letters and self._metadata.state.format >= DELETED_QUEUE_FORMAT
+        while leader.commands.close_replies:
+            node, reply = leader.commands.close_replies.popitem()
+            self._queues.send(node, structs.replace(reply, owes_dead_letters=is_owing))
+        self._broker.topology.delete_closed(info, reason, owes_dead_letters=is_owing)

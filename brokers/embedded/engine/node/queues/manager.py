@@ -405,8 +405,11 @@ class Queues(QueueRegistry):
         group = info.group
         self.drop_replica(group)
         self.records.pop(group, None)
-        self._copying_proxies.pop(group, None)
-        proxy = self.proxies.pop(group, None)
+        return self.remove_proxy(info, reason)
+
+    def remove_proxy(self, info: QueueInfo, reason: Reason) -> list[ClientConsumer]:
+        self._copying_proxies.pop(info.group, None)
+        proxy = self.proxies.pop(info.group, None)
         # A message for a queue that ended with its consumers counts as delivered, unless the queue's node was lost.
         lost = reason is Reason.NODE_GONE or (not info.auto_delete and info.exclusive is None)
         return proxy.on_queue_closed(lost) if proxy is not None else []
@@ -429,6 +432,7 @@ class Queues(QueueRegistry):
     def _connect_leader(self, replica: QueueReplica, leader: QueueLeader) -> None:
         info = self._metadata.state.by_group.get(replica.group)
         leader.publishes.exchange_deduplication = partial(self._deduplication_rules, replica.group)
+        leader.publishes.cluster_format = lambda: self._peers.format
         leader.publishes.traffic = self.traffic
         leader.attachments.proceed_without(self._unreachable_nodes())
         leader.compactor.try_reserve = self.publish_backlog.try_reserve

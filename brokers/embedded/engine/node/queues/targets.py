@@ -9,6 +9,7 @@ from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.amqp.routes import PUBLISH_IDS
 from brokers.embedded.engine.core.client import ClientChannel, Publisher, Target
 from brokers.embedded.engine.core.messages.sampling import Sampler
+from brokers.embedded.engine.core.queue.deduplication import EXEMPT_PUBLISHES, HeldKeys, exempt
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.routing.traffic import PublishFlow
 
@@ -233,10 +234,32 @@ class RewritingTarget:
         return RewritingTarget(target, self._header), size + len(self._header)
 
 
+class KeyedTarget:
+    """Publishes one message with a deduplication key, and exempts it if it is a copy of a stored message."""
+
+    def __init__(self, target: Target, held_keys: HeldKeys) -> None:
+        self.target = target
+        self._held_keys = held_keys
+
+    def publish(
+        self, channel: ClientChannel, tag: int, route: bytes, header: bytes, body: bytes, mandatory: bool
+    ) -> None:
+        is_link = EXEMPT_PUBLISHES in channel.connection.client_properties
+        if is_link or self._held_keys.is_retry(id(channel.connection), header, body):
+            header = exempt(header)
+        self.target.publish(channel, tag, route, header, body, mandatory)
+
+    def pin(self, header: bytes) -> tuple[Target, int]:
+        self.target, size = pin_target(self.target, header)
+        return self, size
+
+
 def pin_target(target: Target, header: bytes) -> tuple[Target, int]:
     """Route a transaction's message now. Return the fixed target and its bytes of memory (``port.Router.pin``)."""
     if isinstance(target, RewritingTarget):
         return target.pin()
+    if isinstance(target, KeyedTarget):
+        return target.pin(header)
     if isinstance(target, ComputedTarget):
         target = target.find(header)
     queues = target.target if isinstance(target, SampledTarget) else target

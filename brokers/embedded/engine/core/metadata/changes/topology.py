@@ -18,10 +18,13 @@ from brokers.embedded.engine.core.metadata.equivalence import (
 )
 from brokers.embedded.engine.core.metadata.events import Applied, DefinitionsChanged, Event, Reason
 from brokers.embedded.engine.core.metadata.placement import choose_replicas
-from brokers.embedded.engine.core.metadata.policies import MAX_QUEUES
+from brokers.embedded.engine.core.metadata.policies import MAX_QUEUES, policy_definition
 from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.metadata.topology import (
     DELAY_QUEUE,
+    DELETED_NAME,
+    DELETED_PREFIX,
+    DELETED_QUEUE_FORMAT,
     RESERVED_PREFIX,
     Binding,
     Definition,
@@ -31,6 +34,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 from brokers.embedded.engine.core.metadata.topology_size import check_growth, measure_resource
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
+from brokers.embedded.engine.core.queue.settings import resolve_settings
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
 
 
@@ -160,25 +164,35 @@ def place_replicas(state: MetadataState, request: commands.Placement) -> tuple[i
 def delete_queue(state: MetadataState, command: commands.DeleteQueue) -> Applied:
     """Delete the queue if it exists and, when ``group`` is given, still has that Raft group."""
     queue = state.vhost(command.vhost).queues.get(command.name)
+    if (renamed := state.by_group.get(command.group or 0)) is not None and renamed.is_deleted:
+        queue = None if command.owes_dead_letters else renamed
     if queue is None or command.group not in (None, queue.group):
         return {"deleted": False}, []
-    is_finished, events = remove_queues(state, [queue], command.reason)
+    is_finished, events = remove_queues(state, [queue], command.reason, may_owe=command.owes_dead_letters)
     return {"deleted": True} if is_finished else UNFINISHED, events
 
 
 def delete_queues_of_connection(state: MetadataState, command: commands.DeleteQueuesOfConnection) -> Applied:
     queues = state.close_connection(command.connection)
-    is_finished, events = remove_queues(state, queues, Reason.CONNECTION_CLOSED)
+    # These queues are still open, so their leaders cannot know yet whether dead letters will remain.
+    may_owe = state.format >= DELETED_QUEUE_FORMAT
+    is_finished, events = remove_queues(state, queues, Reason.CONNECTION_CLOSED, may_owe=may_owe)
     return None if is_finished else UNFINISHED, events
 
 
 def remove_queues(
-    state: MetadataState, queues: list[QueueInfo], reason: Reason, *, may_return: bool = False
+    state: MetadataState,
+    queues: list[QueueInfo],
+    reason: Reason,
+    *,
+    may_return: bool = False,
+    may_owe: bool = False,
 ) -> tuple[bool, list[Event]]:
     """Remove queues within the command's budget. Return whether all are gone, and the events.
 
     A queue with too many bindings first loses those. With ``may_return``, the removal may never be finished, so
     that applies only to MQTT session queues, whose sessions end with their first lost subscription.
+    For ``may_owe``, see ``DeleteQueue.owes_dead_letters``.
     """
     budget, events = RemovalBudget(state.budget_bytes), list[Event]()
     for queue in sorted(queues, key=lambda queue: queue.group):  # A snapshot changes their order.
@@ -192,8 +206,28 @@ def remove_queues(
             events += (DefinitionsChanged(removed=removed), *state.remove_delay_queues(vhost, removed))
             return False, events + end_sessions(state, vhost, removed, budget)
         budget.remaining_bytes -= measure_resource(queue)
-        events += state.remove_queue(queue, reason)
+        remainder = _describe_remainder(vhost, queue) if may_owe else None
+        events += state.remove_queue(queue, reason, remainder=remainder)
     return True, events
+
+
+def _describe_remainder(vhost: VHost, queue: QueueInfo) -> QueueInfo | None:
+    """Return the form in which a deleted queue forwards its dead letters, or None if it cannot have any."""
+    settings = resolve_settings(queue.arguments, queue.type, policy_definition(vhost, queue))
+    if settings.dead_letter_exchange is None:
+        return None
+    # No policy applies to the new name, so the effective values become arguments.
+    effective = {
+        DELETED_NAME: queue.name,
+        "x-dead-letter-exchange": settings.dead_letter_exchange,
+        "x-dead-letter-routing-key": settings.dead_letter_key,
+        "x-dead-letter-strategy": "at-least-once" if settings.keeps_unroutable else None,
+        "x-message-ttl": settings.ttl,
+    }
+    arguments = {**queue.arguments, **{key: value for key, value in effective.items() if value is not None}}
+    return replace(
+        queue, name=f"{DELETED_PREFIX}{queue.uid or queue.group}", exclusive=None, arguments=arguments
+    )
 
 
 def set_replicas(state: MetadataState, command: commands.SetReplicas) -> Applied:

@@ -203,8 +203,12 @@ def delete_queue(metadata: Metadata, context: Context, method: m.QueueDelete) ->
     queue = metadata.state.vhost(context.vhost).queues.get(name)
     if queue is None:
         return None if method.nowait else m.QueueDeleteOk(0)
-    check_exclusive_access(queue, context.connection)
     command = commands.DeleteQueue(queue.vhost, queue.name, queue.group)
+    if (
+        queue.is_deleted and context.user is None and not method.if_empty
+    ):  # An operator discards the dead letters.
+        return Commit(command, reply_after_commit(m.QueueDeleteOk(0)))
+    check_exclusive_access(queue, context.connection)
 
     def on_closed(messages: int, consumers: int) -> Decision:
         if method.if_unused and consumers:
