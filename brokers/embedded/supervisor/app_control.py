@@ -108,9 +108,11 @@ class AppControl:
         LocalAccess.path(self._home).unlink(missing_ok=True)
         self._start()
         async with AsyncExitStack() as stack:
-            stack.callback(asyncio.create_task(self._secret.follow_file()).cancel)
+            stack.callback(
+                self._supervisor.watch("reloading the join secret", self._secret.follow_file()).cancel
+            )
             if self._host != LOOPBACK:
-                stack.callback(asyncio.create_task(self._recall_strays()).cancel)
+                stack.callback(self._supervisor.watch("recalling members", self._recall_strays()).cancel)
             try:
                 await self._listen(stack)
             except (OSError, ConfigError) as error:

@@ -25,13 +25,7 @@ GRACE_PERIOD_S: Final = 2.0
 @asynccontextmanager
 async def supervise_archiver(supervisor: Supervisor, home: Path) -> AsyncIterator[None]:
     """Start and stop the archiver as the settings change. Leave the block before the nodes stop."""
-
-    def report_failure(task: asyncio.Task[None]) -> None:
-        if not task.cancelled():
-            supervisor.report(f"the archiver is no longer supervised: {task.exception()!r}")
-
-    task = asyncio.create_task(_follow_settings(supervisor, home))
-    task.add_done_callback(report_failure)
+    task = supervisor.watch("following the archive settings", _follow_settings(supervisor, home))
     try:
         yield
     finally:

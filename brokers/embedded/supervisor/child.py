@@ -39,7 +39,6 @@ class Process(Protocol):
     def stdout(self) -> IO[bytes] | None: ...
     @property
     def returncode(self) -> int | None: ...
-    def terminate(self) -> None: ...
     def wait(self) -> int: ...
 
 
@@ -119,6 +118,8 @@ BACKOFF_RESET_S: Final = 30.0
 """The backoff is reset after a process has run for this long."""
 
 _READ_BYTES: Final = 65_536
+_RUNNING_POLL_INTERVAL_S: Final = 0.5
+_EXITING_POLL_INTERVAL_S: Final = 0.01
 
 
 class Child:
@@ -143,20 +144,14 @@ class Child:
         process = self._process
         return process.pid if process is not None and process.returncode is None else None
 
-    async def start(self) -> None:
-        """Start the process and restart it as needed until ``stop``. Raises OSError if spawning fails."""
-        process = self._spawn()
-        self._supervise_task = asyncio.create_task(self._supervise(process))
+    def start(self) -> asyncio.Task[None]:
+        """Start the process, and return the task that restarts it until ``stop``. Raises OSError."""
+        self._supervise_task = asyncio.create_task(self._supervise(self._spawn()))
+        return self._supervise_task
 
     async def run_once(self) -> int:
         """Run the process to completion. Return its exit code, or the negated signal number."""
-        process = self._spawn()
-        try:
-            return await self._capture_until_exit(process)
-        except asyncio.CancelledError:
-            self._kill_group(process)
-            process.wait()
-            raise
+        return await self._capture_until_exit(self._spawn())
 
     async def stop(self, force: asyncio.Event) -> None:
         """Send SIGTERM, then SIGKILL after the grace period or once ``force`` is set. Wait for exit.
@@ -166,8 +161,8 @@ class Child:
         self._stopping.set()
         if self._supervise_task is None:
             return
-        if self.pid is not None and self._process is not None:
-            self._process.terminate()
+        if self.pid is not None:
+            os.kill(self.pid, signal.SIGTERM)  # Popen.terminate could reap it before its group is killed.
         forced = asyncio.create_task(force.wait())
         done, _ = await asyncio.wait(
             [self._supervise_task, forced],
@@ -181,7 +176,7 @@ class Child:
                     f"{self.spec.name} did not stop within {self.spec.grace_period_s:g} s; killing it"
                 )
             self.kill()
-        await self._supervise_task
+        await asyncio.wait([self._supervise_task])  # The caller of ``start`` handles its failure.
 
     def kill(self) -> None:
         """Send SIGKILL to the whole process group immediately."""
@@ -213,7 +208,7 @@ class Child:
                 try:
                     process = self._spawn()
                     if self._stopping.is_set():
-                        process.terminate()
+                        os.kill(process.pid, signal.SIGTERM)
                     break
                 except OSError as error:
                     # Running out of memory or processes may be temporary, so retry indefinitely.
@@ -231,7 +226,7 @@ class Child:
         try:
             if observer is not None:
                 await observer.on_start(self._log_event)
-            await _wait_for_exit(process)
+            await _wait_for_exit(process, pump)
             # Grandchildren may hold the pipe open, so kill them to end the output. This must precede wait():
             # until the process is reaped, its PID cannot be reused by another group.
             self._kill_group(process)
@@ -239,6 +234,9 @@ class Child:
             await pump
         finally:
             pump.cancel()
+            # After a failure or a cancellation, the process must not run on without supervision.
+            self._kill_group(process)
+            process.wait()
         self._log_event(describe_exit(code))
         if observer is not None:
             await observer.on_exit(code, self._log_event)
@@ -264,17 +262,18 @@ class Child:
             os.killpg(process.pid, signal.SIGKILL)
 
 
-async def _wait_for_exit(process: Process) -> None:
-    """Wait for the process to exit without reaping it."""
-    loop = asyncio.get_running_loop()
-    descriptor = os.pidfd_open(process.pid)
-    exited = asyncio.Event()
-    loop.add_reader(descriptor, exited.set)
-    try:
-        await exited.wait()
-    finally:
-        loop.remove_reader(descriptor)
-        os.close(descriptor)
+async def _wait_for_exit(process: Process, pump: asyncio.Task[None]) -> None:
+    """Wait for the process to exit without reaping it. Raises the error of ``pump``, which reads its output.
+
+    The end of the output announces an exit at once, unless a grandchild holds the pipe open. A pidfd would need no
+    polling, but many Python builds, older kernels and some seccomp profiles do not provide it.
+    """
+    while os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:  # noqa: ASYNC222  WNOHANG
+        if pump.done():
+            pump.result()
+            await asyncio.sleep(_EXITING_POLL_INTERVAL_S)
+        else:
+            await asyncio.wait([pump], timeout=_RUNNING_POLL_INTERVAL_S)
 
 
 def describe_exit(code: int) -> str:

@@ -125,7 +125,7 @@ def recover(home: Path, lost: Sequence[str], confirmed: bool, echo: Callable[[st
         try:
             for name in recovery.local_nodes:
                 await supervisor.start(node_process_spec(config, name))
-            await recovery.run(confirmed)
+            await supervisor.until_stopped(recovery.run(confirmed))
         finally:
             await supervisor.stop()
             supervisor.close()

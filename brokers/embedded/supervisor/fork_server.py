@@ -41,10 +41,6 @@ class _AdoptedProcess:
     stdout: IO[bytes]
     returncode: int | None = None
 
-    def terminate(self) -> None:
-        if self.returncode is None:
-            os.kill(self.pid, signal.SIGTERM)
-
     def wait(self) -> int:
         if self.returncode is None:
             self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])

@@ -166,7 +166,7 @@ class _Machine:
         return stored.host
 
     async def run(self, serve: Serve) -> None:
-        follower = asyncio.create_task(self._secret.follow_file())
+        follower = self._supervisor.watch("reloading the join secret", self._secret.follow_file())
         try:
             while not self._supervisor.stop_requested.is_set():
                 config = await self._supervisor.until_stopped(self._prepare())

@@ -70,8 +70,9 @@ class ExitRecorder:
             report(f"cannot report the exit of {self._node} to every machine: {'; '.join(failures)}")
 
     def _sample_oom_kills(self) -> None:
-        self._oom_samples.append(self._oom_kills())
+        # Schedule first, so that one failure does not end the sampling.
         self._sampler = asyncio.get_running_loop().call_later(OOM_SAMPLE_INTERVAL_S, self._sample_oom_kills)
+        self._oom_samples.append(self._oom_kills())
 
     def _record_start(self) -> None:
         previous = self._record or RunRecord.load(self._home, self._node)

@@ -70,7 +70,7 @@ def run_stack(options: Options, report: Callable[[str], None]) -> None:
 
 async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) -> None:
     stack = _Stack(options, config, supervisor)
-    console_task: asyncio.Task[None] | None = None
+    console_task: asyncio.Future[None] | None = None
     try:
         async with supervise_archiver(supervisor, config.home):
             if env.MQ_CONSOLE_MODE == "off":
@@ -81,9 +81,9 @@ async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) 
                 )
             elif env.MQ_CONTAINER:
                 await supervisor.until_stopped(stack.start_broker(options.web))
-                console_task = asyncio.create_task(stack.run_console_with_retries())
+                console_task = supervisor.watch("running the console", stack.run_console_with_retries())
             elif await supervisor.until_stopped(stack.start()):
-                console_task = asyncio.create_task(stack.stop_console_on_takeover())
+                console_task = supervisor.watch("checking for a takeover", stack.stop_console_on_takeover())
             await follow_membership(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before startup completed")

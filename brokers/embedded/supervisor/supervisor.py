@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable, Coroutine
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,10 @@ from brokers.environment import env
 
 class StartFailed(Exception):
     """A process failed to start. The message names it and includes the end of its log."""
+
+
+class SupervisionFailed(StartFailed):
+    """A background task of the supervisor failed. Commands report it like a failed start."""
 
 
 class StopRequested(Exception):
@@ -36,6 +41,7 @@ class Supervisor:
         self._report = report
         self._echoes_logs = env.MQ_LOG_CONSOLE
         self._log = LogFile(logs / "supervisor.log", "supervisor")
+        self._failure: str | None = None
 
     def report(self, text: str) -> None:
         """Show a message to the operator and write it to the log."""
@@ -54,12 +60,31 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(signal_number, self._on_signal, signal_number)
+        # If the parent process ignored SIGCHLD, the kernel would discard the children's exit codes.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+    def watch(self, activity: str, work: Awaitable[None]) -> asyncio.Future[None]:
+        """Run ``work`` in the background. If it fails, report that, request a stop, and make ``close`` raise.
+
+        Every long-lived task that is not awaited must be watched, or the machine would appear healthy without it.
+        """
+
+        def stop_on_failure(task: asyncio.Future[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._failure = self._failure or f"{activity} failed: {error!r}"
+                self.stop_requested.set()
+                details = "".join(traceback.format_exception(error)).rstrip()
+                self.report(f"error: {activity} failed; stopping all processes\n{details}")
+
+        task = asyncio.ensure_future(work)
+        task.add_done_callback(stop_on_failure)
+        return task
 
     async def start(self, spec: ProcessSpec) -> Child:
         """Start a process and keep it running. Raises StartFailed if it cannot be spawned."""
         child = self._create_child(spec)
         try:
-            await child.start()
+            self.watch(f"supervising {spec.name}", child.start())
         except OSError as error:
             raise StartFailed(f"{spec.name} could not be started: {error}") from error
         self.children.append(child)
@@ -106,8 +131,10 @@ class Supervisor:
             child.log.close()
 
     def close(self) -> None:
-        """Close the supervisor's log. All children must have stopped."""
+        """Close the supervisor's log. All children must have stopped. Raises SupervisionFailed."""
         self._log.close()
+        if self._failure is not None:
+            raise SupervisionFailed(f"stopped because {self._failure} (more in {self._log.path})")
 
     def _create_child(self, spec: ProcessSpec) -> Child:
         log = LogFile(self._log_dir / f"{spec.name}.log", spec.name, echoes=self._echoes_logs)

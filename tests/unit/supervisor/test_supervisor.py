@@ -9,12 +9,13 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from brokers.embedded.supervisor import child as child_module
 from brokers.embedded.supervisor.child import ProcessSpec
-from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor
+from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, SupervisionFailed, Supervisor
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SLEEP_SCRIPT = "import signal; print('up', flush=True); signal.pause()"
@@ -68,7 +69,9 @@ def run(
     return output
 
 
-def test_crashed_program_is_restarted(tmp_path: Path) -> None:
+def test_crashed_program_is_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "pidfd_open", raising=False)  # As in conda-forge's builds.
+
     async def scenario(supervisor: Supervisor) -> None:
         child = await supervisor.start(script("node1", SLEEP_SCRIPT))
         first = child.pid
@@ -81,6 +84,44 @@ def test_crashed_program_is_restarted(tmp_path: Path) -> None:
     assert output[0].startswith("node1 was killed by SIGKILL after ")
     assert output[0].endswith("restarting in 0.25 s")
     assert output[1].startswith("node1 restarted (pid ")
+
+
+@pytest.mark.parametrize("function", ["child._wait_for_exit", "logs.LogFile.feed"])
+def test_failed_supervision_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str) -> None:
+    monkeypatch.setattr(f"brokers.embedded.supervisor.{function}", Mock(side_effect=RuntimeError("a bug")))
+    pids = []
+
+    async def scenario(supervisor: Supervisor) -> None:
+        pids.append((await supervisor.start(script("node1", SLEEP_SCRIPT))).pid)
+        await supervisor.stop_requested.wait()
+
+    with pytest.raises(SupervisionFailed, match=r"supervising node1 failed.*a bug"):
+        run(tmp_path, scenario)
+    assert "Traceback" in (tmp_path / "supervisor.log").read_text()
+    assert pids[0] is not None
+    assert not is_alive(pids[0])
+
+
+def test_exit_is_detected_while_a_grandchild_holds_the_output(tmp_path: Path) -> None:
+    async def scenario(supervisor: Supervisor) -> None:
+        spec = ProcessSpec("shell", ("sh", "-c", "sleep 1000 & sleep 0.05; echo done"))
+        assert await supervisor.run_once(spec) == "done"
+
+    run(tmp_path, scenario)
+
+
+def test_paused_process_is_not_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(child_module, "_RUNNING_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(os, "waitid", waitid := Mock(wraps=os.waitid))
+
+    async def scenario(supervisor: Supervisor) -> None:
+        child = await supervisor.start(script("node1", SLEEP_SCRIPT))
+        assert child.pid is not None
+        os.kill(child.pid, signal.SIGSTOP)
+        await wait_until(lambda: waitid.call_count > 50)
+        assert child.crash_count == 0
+
+    run(tmp_path, scenario)
 
 
 def test_process_is_restarted_if_the_output_cannot_be_written(tmp_path: Path) -> None:
