@@ -2,7 +2,7 @@
 # Creates the virtual environment $1 if it is missing or broken, and installs the lock file $2 into it.
 # Further arguments are options of "pip install".
 # On Debian and Ubuntu, it also installs python3-venv if necessary, which requires root or passwordless sudo.
-# PYTHON selects the interpreter, which must be 3.11 or newer.
+# PYTHON selects the interpreter. An unsupported platform is refused before anything is installed.
 set -eu
 
 venv=$1
@@ -14,17 +14,35 @@ fail() {
     exit 1
 }
 
-is_new_enough() {
-    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+refuse() {
+    fail "$*
+Nothing was installed. To run mqconsole in a container instead (see docs/containers.md):
+    make image
+    docker run --detach --name broker --publish 127.0.0.1:5672:5672 --publish 127.0.0.1:15672:15672" \
+        "--volume broker-data:/var/lib/rabbitmq mqconsole"
+}
+
+# The locked dependencies lack wheels for other interpreters. A Python built from source can lack the modules.
+check_python() {
+    "$1" -c 'import platform, sys, sysconfig
+if platform.python_implementation() != "CPython" or not (3, 11) <= sys.version_info[:2] <= (3, 14):
+    sys.exit("it is %s %s" % (platform.python_implementation(), platform.python_version()))
+if sys.maxsize < 2**32 or sysconfig.get_config_var("Py_GIL_DISABLED"):
+    sys.exit("it is a 32-bit or free-threaded build")
+import ctypes, sqlite3, ssl, zlib'
+}
+
+is_supported() {
+    check_python "$1" 2>/dev/null
 }
 
 is_usable() {
-    is_new_enough "$1" && { "$1" -c 'import ensurepip, venv' 2>/dev/null || may_install; }
+    is_supported "$1" && { "$1" -c 'import ensurepip, venv' 2>/dev/null || may_install; }
 }
 
 # Prefer the distribution's Python. pyenv builds are usually unoptimized and run the broker about a third slower.
 find_python() {
-    for check in is_usable is_new_enough; do
+    for check in is_usable is_supported; do
         for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11}; do
             if "$check" "$candidate"; then
                 echo "$candidate"
@@ -32,11 +50,8 @@ find_python() {
             fi
         done
     done
-    if [ -n "${PYTHON:-}" ]; then
-        fail "PYTHON=$PYTHON is not Python 3.11 or newer"
-    fi
-    fail "no Python 3.11 or newer was found; install one (Debian 12, Ubuntu 24.04 and later have it as" \
-        "python3), or select one: make PYTHON=/path/to/python3"
+    refuse "cannot use ${PYTHON:-python3}: $(check_python "${PYTHON:-python3}" 2>&1 | tail -n 1)
+Install CPython 3.11 to 3.14, or select one: make PYTHON=/path/to/python3"
 }
 
 as_root() {
@@ -51,7 +66,9 @@ may_install() {
     command -v apt-get >/dev/null && { [ "$(id -u)" = 0 ] || sudo -n true 2>/dev/null; }
 }
 
-if ! { [ -x "$venv/bin/python" ] && is_new_enough "$venv/bin/python" \
+[ "$(uname -s)" = Linux ] || refuse "mqconsole needs Linux, but this is $(uname -s)."
+
+if ! { [ -x "$venv/bin/python" ] && is_supported "$venv/bin/python" \
     && "$venv/bin/python" -c 'import pip' 2>/dev/null; }; then
     python=$(find_python)
     if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then

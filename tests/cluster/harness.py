@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
@@ -368,8 +369,14 @@ def _ports() -> Iterator[int]:
 def _port_slot() -> int:
     """Lock and return a slot number that is unique on this machine. The lock is released at process exit."""
     for slot in range(PORT_SLOTS):
-        path = Path(tempfile.gettempdir()) / f"mqconsole-tests-{os.getuid()}.{slot}"
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        # Users share the slots. Linux refuses O_CREAT on another user's file in /tmp, so these are directories.
+        path = Path(tempfile.gettempdir()) / f"mqconsole-tests.{slot}"
+        with suppress(FileExistsError):
+            path.mkdir()
+            path.chmod(0o755)
+        if not os.access(path, os.R_OK):
+            continue
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -20,6 +20,7 @@ and follow "Run the release check" in `docs/testing.md`. `docs/faults.md` lists 
 DESCRIPTIONS: Final = {
     "lint": "Code style, types, the direction of imports, and templates",
     "fast": "Quick tests of the broker and the console, and the stored data of earlier releases",
+    "python": "`make run` and `make test` work in a fresh copy, without root, on each supported Python",
     "image": "The container image builds and starts",
     "compiled-build": "The compiled engine behaves like the interpreted one",
     "audit": "No locked Python package or bundled npm package has a known vulnerability, and the SBOM is valid",
@@ -61,7 +62,7 @@ DESCRIPTIONS: Final = {
 
 
 def strip_shard(part_name: str) -> str:
-    return re.sub(r"-\d+$", "", part_name)
+    return re.sub(r"-[\d.]+$", "", part_name)
 
 
 def describe_parts(parts: Sequence[Part]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatch
@@ -24,6 +25,10 @@ SIMULATOR: Final = (*ENGINE, "tests/sim/*")
 EVERYTHING: Final = ("*",)
 
 PYTEST: Final = "python -m pytest"
+PYTHON_VERSIONS: Final[list[str]] = re.findall(
+    r"Python :: (3\.\d+)", (SOURCE_ROOT / "pyproject.toml").read_text(encoding="utf-8")
+)
+"""The supported versions, oldest first."""
 IMAGE_PART: Final = "image"
 UNAVAILABLE_CHECKS: Final = {
     "pika's acceptance tests": "no package contains them (see tests/client_suites/README.md)",
@@ -178,6 +183,10 @@ def list_parts(root: Path = SOURCE_ROOT) -> list[Part]:
         Part("lint", "make --keep-going lint", EVERYTHING),
         Part("fast", 'make test WORKERS=1 PYTEST_ARGS="$PYTEST_ADDOPTS"', EVERYTHING),
         *_split_tests(root),
+        *(
+            Part(f"python-{version}", f"{PYTEST} -s tests/packaging/new_user.py -k {version}", EVERYTHING)
+            for version in PYTHON_VERSIONS
+        ),
         *SEEDED_PARTS,
     ]
 

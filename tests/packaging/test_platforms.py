@@ -1,0 +1,70 @@
+"""The product starts on the newest supported Python, and its installation refuses unsupported platforms."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.packaging.new_user import Checkout, check_make_run, fresh_checkout
+from tests.release_check.parts import PYTHON_VERSIONS
+
+TOO_NEW: Final = f"sys.version_info = (3, {int(PYTHON_VERSIONS[-1].removeprefix('3.')) + 1}, 0)"
+
+
+@pytest.fixture
+def newest(monkeypatch: pytest.MonkeyPatch) -> Iterator[Checkout]:
+    monkeypatch.setenv("PIP_COMPILE", "no")  # The product imports a small part of its dependencies.
+    with fresh_checkout(PYTHON_VERSIONS[-1]) as checkout:
+        yield checkout
+
+
+def test_make_run_works_on_the_newest_python(newest: Checkout) -> None:
+    check_make_run(newest)
+
+
+@pytest.mark.parametrize(
+    ("system", "patch", "reason"),
+    [
+        ("Darwin", "", "this is Darwin"),
+        ("Linux", "sys.version_info = (3, 10, 0)", "it is CPython"),
+        ("Linux", TOO_NEW, "it is CPython"),
+        ("Linux", "platform.python_implementation = lambda: 'PyPy'", "it is PyPy"),
+        ("Linux", "sys.maxsize = 2**31 - 1", "32-bit"),
+        ("Linux", "sysconfig.get_config_vars()['Py_GIL_DISABLED'] = 1", "free-threaded"),
+        ("Linux", "sys.modules['_sqlite3'] = None", "_sqlite3"),
+    ],
+)
+def test_setup_refuses_an_unsupported_platform(tmp_path: Path, system: str, patch: str, reason: str) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"import platform, sys, sysconfig\n{patch}\n")
+    (tmp_path / "uname").write_text(f"#!/bin/sh\necho {system}\n")
+    (tmp_path / "uname").chmod(0o755)
+    result = subprocess.run(
+        ["sh", PROJECT_ROOT / "requirements/setup.sh", tmp_path / "venv", os.devnull],
+        env={
+            "PATH": f"{tmp_path}:{os.environ['PATH']}",
+            "PYTHONPATH": str(tmp_path),
+            "PYTHON": sys.executable,
+        },
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 1
+    assert reason in result.stderr
+    assert not (tmp_path / "venv").exists()
+    command = result.stderr[result.stderr.index("docker run") :].strip()
+    assert command in " ".join((PROJECT_ROOT / "docs/containers.md").read_text().replace("\\", "").split())
+
+
+@pytest.mark.parametrize("patch", ["sys.platform = 'darwin'", TOO_NEW])
+def test_the_package_build_refuses_an_unsupported_platform(patch: str) -> None:
+    code = f"import sys, hatchling.builders.hooks.plugin.interface; {patch}; import hatch_build"
+    result = subprocess.run([sys.executable, "-c", code], cwd=PROJECT_ROOT, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "docker run" in result.stderr
