@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 AUDIT_VENV := build/audit
 ASSETS := assets/node_modules/.installed
+RASCAL := tests/applications/programs/rascal
 TRANSLATIONS := locale/zh_Hans/LC_MESSAGES/django.mo
 PYTEST_ARGS ?=
 IMAGE ?= mqconsole
@@ -132,8 +133,14 @@ release-check: test-programs $(AUDIT_VENV)/.installed
 
 test-programs: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS) rabbitmq container-tools
 	@sh requirements/debian.sh integration
+	@# This needs npm from the line above. Without it, the applications are skipped (in CI they fail).
+	-@$(MAKE) --silent $(RASCAL)/node_modules/.installed
 	@# The AMQP 1.0 client has no wheels. Without a C compiler, the tests that need it are skipped (in CI they fail).
 	-@sh requirements/setup.sh $(VENV) requirements/amqp10.lock
+
+$(RASCAL)/node_modules/.installed: $(RASCAL)/package-lock.json
+	@cd $(RASCAL) && npm ci --ignore-scripts --no-audit --no-fund
+	@touch $@
 
 # The reference release for tests and benchmarks. MQ_RABBITMQ_DIR selects an existing installation instead.
 rabbitmq: $(VENV)/.dev-installed

@@ -120,6 +120,7 @@ nav:
       - partitions.md
       - security.md
       - masking.md
+      - applications.md
       - performance.md
       - benchmark-results.md
       - benchmark-sweeps.md

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that a test tier needs. Without root or passwordless sudo, it lists what will be skipped.
 #
-#   debian.sh integration   Chromium, RabbitMQ's Java client, Node.js, nginx, PostgreSQL, Redis, Podman and tools
+#   debian.sh integration   Chromium, RabbitMQ's Java client, Node.js, PHP, nginx, PostgreSQL, Redis, Podman and tools
 #   debian.sh extended      Debian 12's RabbitMQ 3.10, and iproute2
 #
 # The packages' services are kept from starting: tests start their own instances on free ports.
@@ -76,6 +76,12 @@ else
     have javac || missing="$missing default-jdk-headless"
     have node || missing="$missing nodejs"
     have npm || missing="$missing npm"
+    have php || missing="$missing php-cli"
+    php -m 2>/dev/null | grep -qx amqp || missing="$missing php-amqp"
+    symfony=/usr/share/php/Symfony/Component
+    [ -d $symfony/Messenger/Bridge/Amqp ] || missing="$missing php-symfony-amqp-messenger"
+    [ -d $symfony/EventDispatcher ] || missing="$missing php-symfony-event-dispatcher"
+    [ -d $symfony/DependencyInjection ] || missing="$missing php-symfony-dependency-injection"
     have nginx || [ -x /usr/sbin/nginx ] || missing="$missing nginx"
     have redis-server || missing="$missing redis-server"
     ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"

@@ -23,6 +23,7 @@ FOLDER_TIERS: Final = {
     "containers": INTEGRATION,
     "packaging": INTEGRATION,
     "peers": INTEGRATION,
+    "applications": INTEGRATION,
     "browser": INTEGRATION,
     "cluster": INTEGRATION,
     "isolation": INTEGRATION,

@@ -49,12 +49,12 @@ def on_machines(broker: str) -> Iterator[Deployment]:
                 other.join(first)
         else:
             for machine in machines.all:
-                _start_rabbitmq(machine, [] if machine is first else [first, machine])
+                start_rabbitmq(machine, [] if machine is first else [first, machine])
         nodes = [Node(AMQP_PORT, machine.pids, machine.inside) for machine in machines.all]
         deployment = Deployment(nodes, round_trip_ms=round_trip_ms)
         if broker in BUILDS:
             deployment.wait_until_ready = lambda: until_ready(
-                lambda: all(_sees_all_nodes(machine, broker) for machine in machines.all),
+                lambda: all(sees_all_nodes(machine, broker) for machine in machines.all),
                 "all nodes are running",
             )
         deployment.wait_until_ready()
@@ -69,11 +69,11 @@ def _calibrate(machines: Machines) -> float:
         for machine in machines.all:
             machines.set_all_links(machine, delay=delay_ms / 1000)
         with machines.all[0].inside():
-            round_trip_ms = statistics.median(_time_refusal_ms(machines.all[1]) for _ in range(100))
+            round_trip_ms = statistics.median(time_refusal_ms(machines.all[1]) for _ in range(100))
     return round_trip_ms
 
 
-def _time_refusal_ms(target: Machine) -> float:
+def time_refusal_ms(target: Machine) -> float:
     """Return the time from a SYN to the RST of a closed port, which is one round trip."""
     with socket.socket() as probe:
         started_at = time.perf_counter()
@@ -81,7 +81,7 @@ def _time_refusal_ms(target: Machine) -> float:
         return (time.perf_counter() - started_at) * 1000
 
 
-def _sees_all_nodes(machine: Machine, build: str) -> bool:
+def sees_all_nodes(machine: Machine, build: str) -> bool:
     config = ClusterConfig.load(machine.home)
     with machine.inside(), suppress(ControlError):  # The caller tries again.
         control, node = ControlClient.from_config(config), config.local_nodes[0].name
@@ -90,15 +90,18 @@ def _sees_all_nodes(machine: Machine, build: str) -> bool:
     return False
 
 
-def _start_rabbitmq(machine: Machine, members: Sequence[Machine]) -> None:
+def start_rabbitmq(
+    machine: Machine, members: Sequence[Machine], settings: Sequence[str] = ()
+) -> subprocess.Popen[bytes]:
+    """Start or restart a node, with additional lines for ``rabbitmq.conf``, and wait until it is ready."""
     home = machine.home
-    home.mkdir(parents=True)
+    home.mkdir(parents=True, exist_ok=True)
     cookie = home / ".erlang.cookie"
     cookie.write_text("machines")
     cookie.chmod(0o400)
     config_key = "cluster_formation.classic_config.nodes"
-    lines = [f"{config_key}.{at} = rabbit@{member.address}\n" for at, member in enumerate(members, 1)]
-    (home / "rabbitmq.conf").write_text("".join(lines))
+    lines = [f"{config_key}.{at} = rabbit@{member.address}" for at, member in enumerate(members, 1)]
+    (home / "rabbitmq.conf").write_text("\n".join([*lines, *settings, ""]))
     environment = {
         "HOME": str(home),
         "PATH": rabbitmq.REFERENCE.search_path,
@@ -113,14 +116,16 @@ def _start_rabbitmq(machine: Machine, members: Sequence[Machine]) -> None:
     }
     log = home / "output"
     with machine.inside(), log.open("wb") as output:
-        subprocess.Popen(
+        process = subprocess.Popen(
             [str(rabbitmq.REFERENCE.scripts / "rabbitmq-server")],
-            env={**os.environ, **environment},
+            env={**os.environ, **environment, **machine.settings},
             stdout=output,
             stderr=subprocess.STDOUT,
+            start_new_session=True,
             preexec_fn=terminate_with_parent(),
         )
     until_ready(
         lambda: rabbitmq.STARTUP_MESSAGE in log.read_text(errors="replace"),
         f"RabbitMQ starts on {machine.address}",
     )
+    return process

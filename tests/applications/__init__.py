@@ -1,0 +1,1 @@
+"""Applications on real frameworks, run through everyday events. See docs/applications.md."""

@@ -1,0 +1,82 @@
+"""The commands that start each application, and the properties that the events rely on."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+PROGRAMS: Final = Path(__file__).parent / "programs"
+PACKAGE: Final = "tests.applications.programs"
+PYTHON: Final = (sys.executable, "-m")
+
+
+@dataclass(frozen=True)
+class Application:
+    name: str
+    producer: tuple[str, ...]
+    worker: tuple[str, ...] = ()
+    """The default is the producer's command with the argument ``worker``."""
+    concurrency: int = 1
+    """The number of jobs that a worker runs at once."""
+    prefetch: int = 1
+    """The number of unacknowledged messages that a worker accepts."""
+    connections: int = 1
+    """The number of a worker's connections whose loss it records."""
+    error_queue: str | None = None
+    """None if the application retries without a limit."""
+    backlog_bytes: int = 1024
+    """The size of the jobs that fill the prefetch buffers."""
+    needs: Path = PROGRAMS
+
+
+# By default, both frameworks start one process per core. The results must not depend on the machine.
+CELERY_WORKER: Final = ("celery", "-A", f"{PACKAGE}.celery_app", "worker", "-c", "2", "-n", "{process}@shop")
+DRAMATIQ_WORKER: Final = ("dramatiq", f"{PACKAGE}.dramatiq_app", "--processes", "1")
+IMITATIONS: Final = (*PYTHON, f"{PACKAGE}.imitations")
+
+APPLICATIONS: Final = {
+    application.name: application
+    for application in (
+        Application(
+            "celery", (*PYTHON, f"{PACKAGE}.celery_app"), (*PYTHON, *CELERY_WORKER), concurrency=2, prefetch=8
+        ),
+        Application(
+            "dramatiq",
+            (*PYTHON, f"{PACKAGE}.dramatiq_app"),
+            (*PYTHON, *DRAMATIQ_WORKER),
+            concurrency=8,
+            prefetch=16,
+            connections=2,
+            error_queue="dramatiq.jobs.XQ",
+        ),
+        Application("pika", (*PYTHON, f"{PACKAGE}.pika_app"), prefetch=4, backlog_bytes=4 << 20),
+        Application(
+            "symfony",
+            ("php", str(PROGRAMS / "symfony.php")),
+            error_queue="symfony.failed",
+            needs=Path("/usr/share/php/Symfony/Component/Messenger/Bridge/Amqp"),
+        ),
+        Application(
+            "rascal",
+            ("node", str(PROGRAMS / "rascal/app.js")),
+            concurrency=10,
+            prefetch=10,
+            error_queue="rascal.dead",
+            needs=PROGRAMS / "rascal/node_modules/rascal",
+        ),
+        Application("masstransit-imitation", IMITATIONS, prefetch=16, error_queue="masstransit-jobs_error"),
+        Application("spring-imitation", IMITATIONS, prefetch=20, error_queue="spring.errors"),
+    )
+}
+
+
+def unavailable_reason(names: Iterable[str] = APPLICATIONS) -> str | None:
+    for name in names:
+        application = APPLICATIONS[name]
+        if not (shutil.which(application.producer[0]) and application.needs.exists()):
+            return f"the packages of the application {name} are not installed: run `make test-programs`"
+    return None

@@ -1,0 +1,85 @@
+"""Celery with late acknowledgments, configured as in "Using Quorum Queues" in its documentation."""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Final
+
+from celery import Celery, signals
+
+from tests.applications.programs.common import URLS, DependencyError, Job, read_jobs, record, run, submit
+
+RESULT_TIMEOUT_S: Final = 120
+
+app = Celery("shop", broker=";".join(URLS), backend="rpc://")
+app.conf.update(
+    task_default_queue="celery.jobs",
+    task_default_queue_type="quorum",
+    task_default_exchange="celery.tasks",
+    task_default_exchange_type="topic",
+    task_acks_late=True,
+    broker_transport_options={"confirm_publish": True},
+)
+
+
+@app.task(
+    name="process",
+    ignore_result=True,
+    autoretry_for=(DependencyError,),
+    max_retries=None,
+    default_retry_delay=2,
+)
+def process(job: Job) -> None:
+    run(job)
+
+
+@app.task(name="calculate", autoretry_for=(DependencyError,), max_retries=None, default_retry_delay=2)
+def calculate(job: Job) -> str:
+    run(job)
+    return job["id"]
+
+
+def record_disconnection(entry: logging.LogRecord) -> bool:
+    if "Connection to broker lost" in entry.getMessage():
+        record("disconnected", detail=entry.getMessage())
+    return True
+
+
+@signals.worker_ready.connect
+def on_ready(**_: Any) -> None:
+    logging.getLogger("celery.worker.consumer.consumer").addFilter(record_disconnection)
+    record("ready")
+
+
+def publish(job: Job) -> None:
+    process.apply_async((job,), countdown=job["delay_s"])
+
+
+def call(job: Job) -> None:
+    try:
+        result = calculate.delay(job)
+    except Exception as error:
+        record("unconfirmed", job["id"], repr(error))
+        return
+    record("called", job["id"])
+    record("submitted", job["id"])
+    try:
+        record("answered", result.get(timeout=RESULT_TIMEOUT_S))
+    except Exception:
+        logging.exception("no result for %s", job["id"])
+
+
+def produce() -> None:
+    """Wait for one result at a time, in a thread, so that a slow task does not stop the other jobs."""
+    pending: Future[None] | None = None
+    with ThreadPoolExecutor(1) as caller:
+        for job in read_jobs():
+            if job["has_result"] and (pending is None or pending.done()):
+                pending = caller.submit(call, job)
+            else:
+                submit(job, publish)
+
+
+if __name__ == "__main__":
+    produce()

@@ -1,0 +1,56 @@
+"""The short variant. Without RabbitMQ's counts, only the unavoidable repetitions are allowed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.applications.__main__ import main
+from tests.applications.fleet import Fleet
+from tests.applications.judge import violations
+from tests.applications.runner import Outcomes, run_brokers
+from tests.cluster.harness import Cluster
+from tests.cluster.machines import require_namespaces
+
+SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s")
+
+
+@pytest.fixture(scope="module")
+def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
+    require_namespaces()
+    folder = tmp_path_factory.mktemp("applications")
+    # A failover can duplicate a dead letter in flight, so only ``failing-dependency`` has delays and retries.
+    return run_brokers(["mqconsole"], SHORT_EVENTS, folder, job_types=("plain", "result"))["mqconsole"]
+
+
+@pytest.mark.parametrize("event", SHORT_EVENTS)
+def test_event_costs_the_applications_nothing(outcomes: Outcomes, event: str) -> None:
+    assert violations(outcomes[event]) == []
+
+
+def list_urls(cluster: Cluster) -> list[str]:
+    return [f"amqp://guest:guest@127.0.0.1:{node.amqp}" for node in cluster.config.nodes]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("work", [("--seconds", "5"), ("--events", "deployment")], ids=" ".join)
+def test_command_runs_against_a_url(tmp_path: Path, work: tuple[str, str]) -> None:
+    with Cluster(tmp_path / "broker", nodes=1) as cluster:
+        assert main(["--urls", *list_urls(cluster.start()), *work, "--out", str(tmp_path)]) == 0
+
+
+@pytest.mark.extended
+def test_applications_move_to_another_broker(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "old", nodes=1) as old, Cluster(tmp_path / "new", nodes=1) as new:
+        with Fleet(list_urls(old.start()), tmp_path) as fleet:
+            new.start()
+            with fleet.traffic():
+                fleet.settle()
+                fleet.move_workers(list_urls(new))
+                fleet.move_producers(list_urls(new))
+            old.close()
+            fleet.hold(fleet.workers)
+            fleet.dependency.release()
+            assert violations(fleet.finish()) == []
