@@ -21,8 +21,7 @@ SHORT_EVENTS: Final = ("tasks-20s", "failing-dependency", "pause-4s")
 def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Outcomes:
     require_namespaces()
     folder = tmp_path_factory.mktemp("applications")
-    # A failover can duplicate a dead letter in flight, so only ``failing-dependency`` has delays and retries.
-    return run_brokers(["mqconsole"], SHORT_EVENTS, folder, job_types=("plain", "result"))["mqconsole"]
+    return run_brokers(["mqconsole"], SHORT_EVENTS, folder)["mqconsole"]
 
 
 @pytest.mark.parametrize("event", SHORT_EVENTS)

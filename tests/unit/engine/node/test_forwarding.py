@@ -292,6 +292,21 @@ def test_a_fenced_target_is_retried_if_it_recovers_before_another_target_answers
     run(scenario)
 
 
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_new_leader_adds_no_second_copy_of_the_messages_in_flight(run: Run, source: str) -> None:
+    async def scenario(broker: Broker) -> None:
+        client, leaders = await declare(broker, source), broker.node.queues.leaders
+        slow, healthy = get_replica(broker, "full"), get_replica(broker, "healthy")
+        leaders.stop(slow)
+        send(client, source, BODIES[:1])
+        await until(lambda: healthy.state.next_position == 1)
+        leaders.suspend(get_replica(broker, source))
+        await until(lambda: healthy.state.next_position == 2)
+        assert healthy.state.messages == 1
+
+    run(scenario)
+
+
 def test_an_edited_message_is_redriven_to_a_queue_that_has_the_original(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         send(await declare(broker, "parked"), "parked", [b"original"])

@@ -178,10 +178,14 @@ def exchange_scope(exchange: str) -> int:
 
 UNIQUE_PUBLISH_RULE: Final = DeduplicationRule(exchange_scope("amq.unique"), DEFAULT_WINDOW_KEYS, 86_400_000)
 """The deduplication rule for the keys that a node attaches to MQTT's QoS 2 messages and wills."""
+FORWARDED_RULE: Final = DeduplicationRule(exchange_scope("amq.forwarded"), 4096, 120_000)
+"""Recognizes a dead letter or delayed message that two successive leaders of its source have forwarded."""
 
 
-def create_unique_key(batch_index: int, key: bytes) -> DeduplicationKey:
-    return DeduplicationKey(batch_index, blake2b(key, digest_size=16).digest(), *UNIQUE_PUBLISH_RULE)
+def create_unique_key(
+    batch_index: int, key: bytes, rule: DeduplicationRule = UNIQUE_PUBLISH_RULE
+) -> DeduplicationKey:
+    return DeduplicationKey(batch_index, blake2b(key, digest_size=16).digest(), *rule)
 
 
 def _window_rule(scope: int, arguments: Arguments) -> DeduplicationRule:

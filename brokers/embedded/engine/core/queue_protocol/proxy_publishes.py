@@ -18,6 +18,8 @@ from brokers.embedded.engine.core.messages.sampling import Sampler
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.deduplication import (
     EXEMPT_HEADER,
+    UNIQUE_PUBLISH_RULE,
+    DeduplicationRule,
     ExemptHeader,
     HeldKeys,
     create_unique_key,
@@ -282,8 +284,8 @@ class ProxyPublishes:
                 self.has_internal_messages, self.has_internal_copies = internal
         self._batch_flag = flag
 
-    def add_next_key(self, key: bytes) -> None:
-        self._keys.append(create_unique_key(len(self.ends), key))
+    def add_next_key(self, key: bytes, rule: DeduplicationRule = UNIQUE_PUBLISH_RULE) -> None:
+        self._keys.append(create_unique_key(len(self.ends), key, rule))
 
     def count_held(self, size: int) -> None:
         """Count ``size`` more uncommitted bytes toward the publishers' back-pressure."""

@@ -151,7 +151,9 @@ class DeadLettering:
         if position is None:
             publisher.unstored.forward(None, proxies, dead_letter.route, header, message.body)
         elif queues or not keeps_unroutable:
-            publisher.forwarder.send(position, proxies, dead_letter.route, header, message.body)
+            publisher.forwarder.send(
+                position, proxies, dead_letter.route, header, message.body, message.stamp
+            )
         else:
             publisher.report_once("no queue is bound to its dead-letter exchange with the routing key")
             delay = min(max(RETRY_DELAY_MS, (self._clock() - message.stamp) // 2), MAX_UNROUTABLE_DELAY_MS)
@@ -214,6 +216,7 @@ class DeadLetterPublisher:
         self.leader = leader
         self._queue = f"queue '{info.name}' in vhost '{info.vhost}'"
         self.forwarder = RetryingForwarder(
+            info.group,
             f"the dead letters of {self._queue}",
             leader.limits.forwarding,
             clock,

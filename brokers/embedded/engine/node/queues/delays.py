@@ -120,6 +120,7 @@ class DelayReleaser:
         self._schedule = Schedule()
         self._cursor = replica.state.settled.floor
         self._forwarder = RetryingForwarder(
+            replica.group,
             f"the due messages of exchange '{info.name}' in vhost '{info.vhost}'",
             leader.limits.forwarding,
             replica.clock,
@@ -226,7 +227,8 @@ class DelayReleaser:
 
     def _publish_due_message(self, position: int, now: int) -> None:
         entry, base, _ = self._replica.state.locate(position)
-        route, header, body = self._replica.read(entry).message(position - base)
+        messages = self._replica.read(entry)
+        route, header, body = messages.message(position - base)
         properties = decode_properties(header)
         headers = dict(properties.headers or {})
         extra_keys = sender_routes(headers)
@@ -254,7 +256,7 @@ class DelayReleaser:
             self._schedule.add(now + RETRY_DELAY_MS, position)
             self._restricted_until = now + len(body) // RESTRICTED_RELEASE_BYTES_PER_MS
             return
-        self._forwarder.send(position, proxies, route, header, body)
+        self._forwarder.send(position, proxies, route, header, body, messages.stamp)
 
     def _retain_for_retry(self, position: int, now: int, error: WorkLimitExceeded) -> None:
         if not self._paused_until:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from brokers.embedded.engine.core.queue.deduplication import FORWARDED_RULE
 from brokers.embedded.engine.core.queue.entries import FORWARDED_FLAG
 from brokers.embedded.engine.core.queue.forwarding import (
     REPORT_DELAY_MS,
@@ -124,10 +125,12 @@ class Forwarder(Generic[Receipt]):
         *,
         unique_keys: Sequence[bytes] = (),
         is_copy: bool = False,
+        identity: bytes = b"",
     ) -> None:
         """Publish a message to the queues of ``proxies``. Without any, it is confirmed immediately.
 
-        For the keyword arguments, see ``ProxyPublishes.add_unique`` and ``ProxyPublishes.add``.
+        A queue drops a message whose ``identity`` it has recently stored (``FORWARDED_RULE``).
+        For the other keyword arguments, see ``ProxyPublishes.add_unique`` and ``ProxyPublishes.add``.
         """
         if not proxies:
             self._on_confirmed([receipt])
@@ -148,6 +151,8 @@ class Forwarder(Generic[Receipt]):
             elif self._needs_stored_overflow(proxy):
                 proxy.publishes.add_alone(FORWARDED_FLAG, sink, tag, route, header, body)
             else:
+                if identity and proxy.publishes.copier is None:
+                    proxy.publishes.add_next_key(identity, FORWARDED_RULE)
                 proxy.publishes.add(sink, tag, route, header, body, is_copy)
 
     def is_final(self, proxy: QueueProxy) -> bool:
@@ -247,6 +252,7 @@ class RetryingForwarder(PositionForwarder):
 
     def __init__(
         self,
+        source_group: int,
         description: str,
         forwarding: Forwarding,
         clock: Callable[[], int],
@@ -258,6 +264,7 @@ class RetryingForwarder(PositionForwarder):
         """If false, only a fenced queue is retried, and a full one loses the message."""
         self.sending: set[int] = set()
         """The positions of the messages in flight."""
+        self._source_group = source_group
         self._description = description
         self._forwarding = forwarding
         self._blocked = forwarding.blocked
@@ -273,8 +280,12 @@ class RetryingForwarder(PositionForwarder):
         route: bytes,
         header: bytes,
         body: bytes | memoryview,
+        stamp: int,
     ) -> None:
-        """Forward a message to ``proxies``, which ``omit_stored`` has returned. It waits for the blocked ones."""
+        """Forward a message to ``proxies``, which ``omit_stored`` has returned. It waits for the blocked ones.
+
+        ``stamp`` is a committed time of the message. It distinguishes positions that a rollback has issued again.
+        """
         ready = []
         for proxy in proxies:
             if proxy.group in self._blocked and proxy.group != self._retried_group:
@@ -286,7 +297,8 @@ class RetryingForwarder(PositionForwarder):
             self._retried_group = None
         if ready:
             self.sending.add(position)
-            self.forward(position, ready, route, header, body)
+            identity = f"{self._source_group} {position} {stamp}".encode()
+            self.forward(position, ready, route, header, body, identity=identity)
         elif not self._forwarding.is_waiting(position):
             self._on_confirmed([position])
 
