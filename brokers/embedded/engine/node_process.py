@@ -81,7 +81,7 @@ class Node:
         cluster, messaging = base.components, clients.components
         self.mqtt = MqttSessions(cluster, messaging, clients.listener, clients.lost_nodes)
         self.maintenance = maintenance = MaintenanceAssembly(base, clients, default_access, scan_interval_s)
-        self.links = LinksApi(cluster, messaging, clients.listener)
+        self.links = LinksApi(cluster, messaging, clients.listener, clients.lost_nodes)
         self.sites = SiteApi(cluster, messaging, base.credentials, maintenance.snapshots)
         self.metadata, self.replication, self.peers = cluster.metadata, cluster.replication, cluster.peers
         self.clock, self.lease, self.calls = cluster.clock, cluster.lease, cluster.calls

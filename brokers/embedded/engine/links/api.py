@@ -9,6 +9,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_rows import LinkRow
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.parameters import admit
+from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 
@@ -22,10 +23,14 @@ class LinksApi(ManagementApi):
     """The control API for shovels and federation. The constructor registers it with the node."""
 
     def __init__(
-        self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        listener: AmqpListener,
+        lost_nodes: LostNodes,
     ) -> None:
         super().__init__(cluster, messaging)
-        self._dependencies = cluster, messaging, listener
+        self._dependencies = cluster, messaging, listener, lost_nodes
         self._supervisor: LinkSupervisor | None = None
         cluster.calls.methods |= self.methods
         cluster.scheduler.periodic_work.append((self.reconcile, RECONCILE_INTERVAL_S))

@@ -25,6 +25,7 @@ from brokers.embedded.engine.links.federation import find_federation_links
 from brokers.embedded.engine.links.host import CONNECT_TIMEOUT_MS, LinkHost
 from brokers.embedded.engine.links.link import STOP_TIMEOUT_S, Link, LinkSpec
 from brokers.embedded.engine.links.shovel import find_shovels
+from brokers.embedded.engine.node.cluster.lost_nodes import LostNodes
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.amqp import AmqpListener
 from brokers.embedded.engine.node.pacing import Pacer
@@ -46,9 +47,14 @@ _log = logging.getLogger(__name__)
 
 class LinkSupervisor(LinkHost):
     def __init__(
-        self, cluster: ClusterComponents, messaging: MessagingComponents, listener: AmqpListener
+        self,
+        cluster: ClusterComponents,
+        messaging: MessagingComponents,
+        listener: AmqpListener,
+        lost_nodes: LostNodes,
     ) -> None:
         super().__init__(cluster, messaging, listener)
+        self._lost_nodes = lost_nodes
         self._links: dict[LinkKey, Link] = {}
         self._stopped: dict[LinkKey, Link] = {}
         """The links that wait for their restart. They must still clean up if they are deleted before it."""
@@ -117,7 +123,9 @@ class LinkSupervisor(LinkHost):
             return self._stopped.pop(key).stop(is_deleted=spec is None and can_run)
         if not self.is_active() or self.local.draining:
             return None
-        if not is_mine and any(node.boot == holder for node in live):
+        # A silent holder keeps its deliveries, so a successor would forward later messages ahead of them.
+        silent = [state.nodes[node] for node in self._lost_nodes.unreachable()]
+        if not is_mine and any(node.boot == holder for node in live + silent):
             return None
         if spec is None or not can_run:
             release = commands.AssignLink(*key, holder, None if spec is None else 0)

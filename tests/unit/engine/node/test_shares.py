@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.core.queue import deduplication
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import expiry_and_limits
+from brokers.embedded.engine.core.raft.multi import MultiRaft
 from brokers.embedded.engine.node import alarms
 from brokers.embedded.engine.node.cluster import snapshots
 from brokers.embedded.engine.node.cluster.notices import SharesReport
@@ -322,7 +323,11 @@ def test_held_deliveries_are_charged_and_limited(
     run(scenario)
 
 
-def test_small_deliveries_wait_only_for_a_peer_that_has_too_many_pending(run: Run) -> None:
+def test_small_deliveries_wait_only_for_a_peer_that_has_too_many_pending(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MultiRaft, "is_peer_alive", lambda multi, node: True)
+
     async def scenario(broker: Broker) -> None:
         client, node, peer = await connect(broker), broker.node, 99
         await check_confirmed(client, "q", is_durable=True)
