@@ -24,9 +24,7 @@ Outcomes = dict[str, Outcome]
 """By the name of the event."""
 
 
-def run_events(
-    fleet: Fleet, events: Sequence[str], cluster: Cluster | None = None, job_types: Sequence[str] = JOB_TYPES
-) -> Outcomes:
+def run_events(fleet: Fleet, events: Sequence[str], cluster: Cluster | None = None) -> Outcomes:
     """Run the events, each after all earlier jobs have ended. A void event ends the run."""
     periods = {event: Period(ended_at=0.0, void_reason="an earlier event was void") for event in events}
     with fleet.traffic():
@@ -34,7 +32,7 @@ def run_events(
         try:
             for event in events:
                 period = periods[event] = Period(time.time())
-                with fleet.traffic(*job_types):
+                with fleet.traffic(*JOB_TYPES):
                     if event in APPLICATION_EVENTS:
                         APPLICATION_EVENTS[event](fleet, period)
                     else:
@@ -54,16 +52,14 @@ def run_events(
     return {event: evaluate(records, fleet.names, period) for event, period in periods.items()}
 
 
-def run_broker(
-    broker: str, events: Sequence[str], folder: Path, names: Sequence[str], job_types: Sequence[str]
-) -> Outcomes:
+def run_broker(broker: str, events: Sequence[str], folder: Path, names: Sequence[str]) -> Outcomes:
     with (
         start_cluster(broker, folder / broker) as cluster,
         Fleet(cluster.urls, folder / broker, names) as fleet,
     ):
         if broker == "rabbitmq":
             fleet.settle_timeout_s = REFERENCE_SETTLE_TIMEOUT_S
-        return run_events(fleet, events, cluster, job_types)
+        return run_events(fleet, events, cluster)
 
 
 def _clean_up_on_sigterm() -> None:
@@ -76,13 +72,10 @@ def run_brokers(
     events: Sequence[str],
     folder: Path,
     names: Sequence[str] = tuple(APPLICATIONS),
-    job_types: Sequence[str] = JOB_TYPES,
 ) -> dict[str, Outcomes]:
     """Run the brokers at the same time, so that the load of the machine affects them alike."""
     with ProcessPoolExecutor(
         len(brokers), get_context("spawn"), _clean_up_on_sigterm, max_tasks_per_child=1
     ) as pool:
-        runs = {
-            broker: pool.submit(run_broker, broker, events, folder, names, job_types) for broker in brokers
-        }
+        runs = {broker: pool.submit(run_broker, broker, events, folder, names) for broker in brokers}
         return {broker: run.result() for broker, run in runs.items()}

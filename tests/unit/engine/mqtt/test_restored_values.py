@@ -29,5 +29,5 @@ def test_the_newer_value_is_kept(sequence: int, restored_at: int, position: int)
         log[index] = entries.encode_publish(NOW, batch.data, None, [], False)
         state.apply(index, log[index])
     recipients = Recipients(state, lambda index: entries.EntryMessages(log[index]), [IntervalSet()], True)
-    recipients.start_iteration(lambda: False, 0)
+    recipients.start_iteration(lambda: False, 0, lambda first, end: None)
     assert recipients.find_latest(b"t") == position

@@ -923,7 +923,7 @@ def test_leaders_confirm_their_leadership_a_few_at_a_time(run: Run, monkeypatch:
         monkeypatch.setattr(broker.node.replication, "suspicion_count", lambda: 1000)
         leaders = list(queues.leaders.all())
         for replica, _ in leaders:
-            assert not queues.leaders.confirm_leadership(replica)
+            assert not queues.leaders.confirm_leadership(replica, 1000)
         while queues.turn():
             pass
         assert (

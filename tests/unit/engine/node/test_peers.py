@@ -52,6 +52,8 @@ class LinkEnd:
     def on_peer_down(self, node: int) -> None:
         self.connected.clear()
 
+    def on_peer_exited(self, node: int) -> None: ...
+
     def on_frame(self, node: int, channel: int, frame: bytes, rest: bytes) -> None:
         self.frames.append((channel, len(frame + rest)))
         self.frame_received.set()

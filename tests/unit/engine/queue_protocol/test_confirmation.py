@@ -26,9 +26,9 @@ def queue_with_leader() -> tuple[World, QueueLeader]:
     return world, world.leader
 
 
-def commit(world: World, leader: QueueLeader) -> int:
+def commit(world: World, leader: QueueLeader, now: int = 0) -> int:
     """Commit the leader's pending proposals and return their number."""
-    proposals = leader.take_proposals(0)
+    proposals = leader.take_proposals(now)
     for payload, answers in proposals:
         world.log.append(payload)
         leader.proposed(len(world.log), answers)

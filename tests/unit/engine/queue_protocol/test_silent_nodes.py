@@ -16,6 +16,10 @@ from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.consumer_nodes import REMOVAL_DELAY_MS
+from brokers.embedded.engine.core.queue_protocol.deliveries import (
+    LOWER_WATERMARK_AFTER_MS,
+    WATERMARK_STEP_RANGE,
+)
 from tests.unit.engine.queue_protocol.test_confirmation import commit
 from tests.unit.engine.queue_protocol.test_leader_and_proxy import GROUP, Confirms, FakeConsumer
 from tests.unit.engine.queue_protocol.test_partitions import Queue, ignore
@@ -30,7 +34,7 @@ class RecordingQueue(Queue):
         leader = self.current
         leader.consumer_nodes.is_recording = self.is_recording
         leader.pump(self.now)
-        entry_count, messages = commit(self, leader), leader.outbox.take()
+        entry_count, messages = commit(self, leader, self.now), leader.outbox.take()
         self.wire.extend((1, node, message) for node, message in messages)
         return bool(entry_count or messages)
 
@@ -84,6 +88,48 @@ def test_a_silent_node_without_consumers_delays_no_message() -> None:
     assert queue.state.consumer_nodes == ConsumerNodesRecord(frozenset(), False)
     queue.silence(2)
     assert queue.consume(3).held == [0]
+
+
+def test_an_earlier_burst_does_not_put_a_later_backlog_in_doubt() -> None:
+    queue = RecordingQueue()
+    consumer = FakeConsumer(prefetch=1)
+    queue.proxies[2].consumers.attach(cast(Consumer, consumer), 1, ignore)
+    for _ in range(100):
+        queue.publish()
+        queue.acknowledge(2, consumer)
+    for _ in range(100):
+        queue.publish()
+    assert queue.state.watermark > 200
+    queue.now += LOWER_WATERMARK_AFTER_MS
+    queue.settle()
+    queue.silence(2)
+    assert list(queue.current.dispatcher.in_doubt.runs()) == [(100, 101 + WATERMARK_STEP_RANGE[0])]
+
+
+def test_a_purge_waits_until_the_messages_in_doubt_are_known() -> None:
+    queue, counts = RecordingQueue(), list[int | None]()
+    queue.proxies[2].consumers.attach(cast(Consumer, FakeConsumer(prefetch=1)), 1, ignore)
+    for _ in range(3):
+        queue.publish()
+    queue.silence(2)
+    for is_purge in (False, True):
+        queue.proxies[3].requests.count_or_purge(is_purge, lambda ready, consumers: counts.append(ready))
+    queue.settle()
+    assert counts == [3]
+    queue.heal(2)
+    assert (counts, queue.state.messages) == ([3, 2], 1)
+
+
+def test_a_silent_consumer_does_not_become_the_single_active_one() -> None:
+    queue = RecordingQueue(QueueSettings(single_active=True))
+    active, _, successor = queue.consume(1), queue.consume(2), queue.consume(3)
+    queue.cut(2)
+    queue.proxies[1].consumers.release(cast(Consumer, active))
+    queue.publish()
+    assert successor.held == [0]
+    queue.heal(2)
+    queue.publish()
+    assert successor.held == [0, 1]
 
 
 def test_a_node_gets_no_message_before_the_log_names_it() -> None:

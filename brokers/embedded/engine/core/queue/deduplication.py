@@ -67,7 +67,11 @@ MIN_UNIQUE_PUBLISH_TTL_MS: Final = 60_000
 CLAIM_FORMAT: Final = 18
 MAX_HELD_KEYS = 32_768
 """Limits the ``HeldKeys`` of one virtual host to about 20 MiB."""
-_BROKER_HEADERS: Final = (b"x-death", b"x-first-death-", b"x-last-death-", b"x-delivery-count", b"x-delay")
+_VOLATILE_HEADERS: Final = (
+    *(b"x-death", b"x-first-death-", b"x-last-death-", b"x-delivery-count", b"x-delay"),
+    *(b"traceparent", b"tracestate", b"baggage", b"b3", b"x-datadog-", b"sentry-trace"),
+)
+"""Prefixes of the headers that the broker or a tracing library sets. A change in them does not indicate a retry."""
 
 IN_QUEUE, OWN_WINDOW = 0, 1
 """``DeduplicationRule.scope`` values for a queue's own rules. An exchange's scope is a hash of its name."""
@@ -119,7 +123,7 @@ def _checksum_headers(header: bytes) -> int:
     """Return a checksum of the application's headers that does not depend on their order."""
     fields = () if (offset := property_offset(header, HEADERS)) is None else raw_fields(header, offset)
     return sum(
-        crc32(header[start:end]) for name, start, end in fields if not name.startswith(_BROKER_HEADERS)
+        crc32(header[start:end]) for name, start, end in fields if not name.startswith(_VOLATILE_HEADERS)
     )
 
 

@@ -33,7 +33,12 @@ JUMP: Final = 19
 """The entry kind that makes stream offsets skip ahead. See ``offsets``."""
 CONSUMER_NODES: Final = 20
 """The entry kind that records the nodes to which the leader may deliver. See ``ConsumerNodesRecord``."""
-SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {CONSUMER_NODES: 18}
+LOWER_WATERMARK: Final = 21
+"""The entry kind that takes back the unused part of the watermark. It has the layout of ``WATERMARK``."""
+SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {
+    CONSUMER_NODES: 18,
+    LOWER_WATERMARK: 18,
+}
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
 """Set in the sender ID of a restore, and in no boot ID."""
@@ -533,6 +538,10 @@ def decode_retry(payload: bytes) -> tuple[int, list[Run]]:
     """Return (due time, position ranges) of a log entry that schedules messages for a retry."""
     _, due, count = _RETRY_HEADER.unpack_from(payload)
     return due, decode_runs(payload, _RETRY_HEADER.size, count)
+
+
+def encode_lower_watermark(position: int) -> bytes:
+    return _WATERMARK_ENTRY.pack(LOWER_WATERMARK, position)
 
 
 def decode_watermark(payload: bytes) -> int:

@@ -330,6 +330,9 @@ class QueueState:
         if kind == entries.CONSUMER_NODES:
             self.consumer_nodes = entries.decode_consumer_nodes(payload)
             return self.consumer_nodes
+        if kind == entries.LOWER_WATERMARK:
+            self.watermark = entries.decode_watermark(payload)
+            return self.watermark
         if kind == entries.CLOSE:
             self.closed = entries.decode_close(payload)
             return Closed(self.closed)

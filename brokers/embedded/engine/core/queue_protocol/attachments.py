@@ -87,12 +87,12 @@ class Attachments:
         is_resuming = message.resumed and not message.holder
         # A consumer that was away while others were served goes to the end of the line, so that it does not
         # displace a single active consumer.
-        is_returning = is_resuming and previous is None and self._dispatcher.consumers.has_served
+        was_passed = self._dispatcher.consumers.has_served if previous is None else previous.order > order
+        is_returning = is_resuming and was_passed
         is_revoked = is_resuming and not self._revalidate(message.exclusive, order)
         in_use = not message.resumed and self._has_exclusive_conflict(message.exclusive)
         if not order or is_returning:
-            self._join_count += 1
-            order = self._term << 32 | self._join_count  # Sorts after consumers of earlier terms.
+            order = self._next_order()
         if not in_use:
             consumer = ConsumerState(
                 (node, message.consumer),
@@ -118,6 +118,10 @@ class Attachments:
             self.attach_replies.append((node, m.Attached(self._group, message.consumer, in_use, order)))
         elif is_revoked or is_returning:
             self._outbox.messages.append((node, m.Attached(self._group, message.consumer, is_revoked, order)))
+
+    def _next_order(self) -> int:
+        self._join_count += 1
+        return self._term << 32 | self._join_count  # Sorts after consumers of earlier terms.
 
     def _revalidate(self, exclusive: bool, order: int) -> bool:
         """Return whether a reconnecting consumer may stay despite exclusivity, and revoke conflicting consumers.
@@ -193,6 +197,13 @@ class Attachments:
             self._check_last_consumer()
             return
         consumer = self._dispatcher.attached.get(key)
+        consumers = self._dispatcher.consumers
+        if self._suspended and consumers.is_single_active and consumer is consumers.active:
+            # The successor must be a consumer that can get messages now.
+            for silent in [other for other in consumers if other.is_suspended]:
+                consumers.remove(silent)
+                silent.order = self._next_order()
+                consumers.add(silent)
         if message.release:
             self._requests.cancel_gets(node, message.consumer)
             if consumer is not None and message.attempted:

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.attachments import Attachments
-from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import ExpiryAndLimits
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox, PendingRequests
 from brokers.embedded.engine.core.queue_protocol.publishes import Publishes
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
@@ -34,6 +34,7 @@ WATERMARK_INTERVAL_MS: Final = 200
 After a leader change, every message below the watermark counts as delivered once, so the step should be no
 larger than needed.
 """
+LOWER_WATERMARK_AFTER_MS: Final = 1000
 MAX_DELIVERY_BYTES_PER_ITERATION: Final = 1 << 20
 """Bytes that one queue delivers per event loop iteration.
 
@@ -88,6 +89,11 @@ class Deliveries:
         self._proposed_watermark = state.watermark
         self._watermark_step = WATERMARK_STEP_RANGE[0]
         self._watermark_raised_at = now
+        self._delivered_end = min(state.watermark, state.next_position)
+        """No leader has delivered a message from this position on."""
+        self.lower_watermark_at = NEVER
+        """The time (ms) at which the leader must call ``lower_watermark``."""
+        self.is_lowering_watermark = False
 
     def on_get(self, node: int, message: m.Get) -> None:
         self._limits.mark_used()
@@ -258,6 +264,8 @@ class Deliveries:
 
     def _record_delivery(self, consumer: ConsumerState, first: int, end: int, redelivered: bool) -> None:
         self.delivered += end - first
+        if end > self._delivered_end:
+            self._delivered_end = end
         if redelivered:
             self.redelivered += end - first
         event = MessageEvent.REDELIVERED if redelivered else MessageEvent.DELIVERED
@@ -273,7 +281,7 @@ class Deliveries:
         """
         margin = self._watermark_step // (2 if piggyback else 3)
         # The cursor is expensive to find, and never beyond the end of the queue.
-        if self._proposed_watermark - self._state.next_position >= margin:
+        if self._proposed_watermark - self._state.next_position >= margin or self.is_lowering_watermark:
             return False
         if self._dispatcher.is_gated and self._gate.paused:
             return False
@@ -285,7 +293,29 @@ class Deliveries:
         if self._proposed_watermark - cursor >= margin:
             return False
         self._proposed_watermark = cursor + self._next_step(now)
+        if self._attachments.consumer_nodes.is_recording:
+            self.lower_watermark_at = now + LOWER_WATERMARK_AFTER_MS
         return True
+
+    def lower_watermark(self, now: int) -> bytes | None:
+        """Return an entry that takes back the watermark's lead after a burst, or None if that lead is small.
+
+        A new leader may have to withhold all messages below the watermark (see ``consumer_nodes``). Nothing may be
+        delivered until the entry is committed.
+        """
+        if self._state.watermark != self._proposed_watermark:
+            self.lower_watermark_at = now + LOWER_WATERMARK_AFTER_MS
+            return None
+        self.lower_watermark_at, min_step = NEVER, WATERMARK_STEP_RANGE[0]
+        needed = max(self._delivered_end, self._dispatcher.cursor) + min_step
+        if self._proposed_watermark <= needed + min_step:
+            return None
+        self._proposed_watermark, self._watermark_step, self.is_lowering_watermark = needed, min_step, True
+        return entries.encode_lower_watermark(needed)
+
+    def check_watermark_lowered(self) -> bool:
+        self.is_lowering_watermark = self._state.watermark > self._proposed_watermark
+        return not self.is_lowering_watermark
 
     def watermark_entry(self) -> bytes:
         """Return the log entry that commits the current bound on deliverable messages (watermark)."""

@@ -405,6 +405,8 @@ class QueueLeader:
         others = list(self.compactor.take_entries()) if self.compactor.is_active else []
         if self.deliveries.advance_watermark(now, piggyback=piggyback):
             others.append(self.deliveries.watermark_entry())
+        elif now >= self.deliveries.lower_watermark_at and (lowered := self.deliveries.lower_watermark(now)):
+            others.append(lowered)
         while self.consumer_nodes.entries:
             others.append(self.consumer_nodes.entries.pop(0))
         is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
@@ -469,6 +471,7 @@ class QueueLeader:
             self.limits.due,
             self.gate.due,
             self.consumer_nodes.due,
+            self.deliveries.lower_watermark_at,
             self.commands.close_deadline,
             self._delete_deadline,
             acks,
@@ -594,6 +597,8 @@ class QueueLeader:
             return self._serve_commands(now, close_deadline)
         # The next leader must know every node that may hold a message.
         if consumer_nodes.is_recording and not consumer_nodes.update(now):
+            return False
+        if self.deliveries.is_lowering_watermark and not self.deliveries.check_watermark_lowered():
             return False
         has_more = self._deliver(now)
         # Commands go last, so that their counts and conditions reflect the deliveries and drops above.

@@ -105,11 +105,14 @@ class QueueCommands:
         self._outbox.messages.append((node, m.Prepared(self._group, message.request, end)))
 
     def _serve_query(self, node: int, message: m.Query, now: int) -> None:
+        # Messages in doubt may be ready, so the queue must not look empty, and a purge must not leave them behind.
+        in_doubt = self._dispatcher.in_doubt.size
         if not message.purge:
-            response = m.QueryResponse(
-                self._group, message.request, self._dispatcher.ready, self._attachments.consumer_count
-            )
+            ready = self._dispatcher.ready + in_doubt
+            response = m.QueryResponse(self._group, message.request, ready, self._attachments.consumer_count)
             self._outbox.messages.append((node, response))
+        elif in_doubt:
+            self._requests.commands.append((node, message))
         elif (prepared := self._prepared.pop((node, message.request), None)) is None:
             self._serve_prepare(node, m.Prepare(self._group, message.request), now)
         else:

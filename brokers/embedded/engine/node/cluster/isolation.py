@@ -59,8 +59,7 @@ class Isolation:
     def reason(self) -> str:
         """The text with which connections are closed or refused."""
         return (
-            f"{self._local.me.name} has not reached a majority of the cluster for "
-            f"{self._isolated_after_s} s or more; connect to another node"
+            f"{self._local.me.name} has lost contact with a majority of the cluster; connect to another node"
         )
 
     def is_in_contact(self) -> bool:
