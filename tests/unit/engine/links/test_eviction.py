@@ -36,7 +36,7 @@ class EvictedShovel(Shovel):
         self.mock_host = host
         self.destination = Mock(can_publish=False, blocked_reason="", unsent=[])
 
-    def _open(self, uri: AmqpUri, *_: Any) -> Client:
+    def _open(self, uri: AmqpUri, *_: Any, **options: object) -> Client:
         self.owner = self.host.memory.create_owner("/", "link")
         return Client(asyncio.StreamReader(), Mock(drain=AsyncMock()), uri, self.owner)
 

@@ -120,7 +120,7 @@ class DelayReleaser:
         self._schedule = Schedule()
         self._cursor = replica.state.settled.floor
         self._forwarder = RetryingForwarder(
-            replica.group,
+            info.group,
             f"the due messages of exchange '{info.name}' in vhost '{info.vhost}'",
             leader.limits.forwarding,
             replica.clock,
