@@ -182,7 +182,7 @@ def exchange_scope(exchange: str) -> int:
 
 UNIQUE_PUBLISH_RULE: Final = DeduplicationRule(exchange_scope("amq.unique"), DEFAULT_WINDOW_KEYS, 86_400_000)
 """The deduplication rule for the keys that a node attaches to MQTT's QoS 2 messages and wills."""
-FORWARDED_RULE: Final = DeduplicationRule(exchange_scope("amq.forwarded"), 4096, 120_000)
+FORWARDED_RULE: Final = DeduplicationRule(exchange_scope("amq.forwarded"), 4096, 35_000)
 """Recognizes a dead letter or delayed message that two successive leaders of its source have forwarded."""
 
 
@@ -278,6 +278,9 @@ class DeduplicationCache:
 
     def memory_bytes(self) -> int:
         return KEY_BYTES * (len(self._in_queue) + self._window_key_count)
+
+    def has_window(self, scope: int) -> bool:
+        return scope in self._windows
 
     def check_duplicate(self, key: DeduplicationKey, position: int, stamp: int) -> bool:
         """Return whether ``key`` is a duplicate. If not, record it for ``position`` at time ``stamp`` (ms)."""

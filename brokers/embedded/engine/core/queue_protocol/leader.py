@@ -16,8 +16,15 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 from brokers.embedded.engine.core.metadata.events import Reason
+from brokers.embedded.engine.core.queue.deduplication import FORWARDED_RULE
 from brokers.embedded.engine.core.queue.delivery import Dispatcher
-from brokers.embedded.engine.core.queue.entries import ConsumerNodesRecord, EntryMessages, Run, SettleOutcome
+from brokers.embedded.engine.core.queue.entries import (
+    ConsumerNodesRecord,
+    EntryMessages,
+    Run,
+    SettleOutcome,
+    encode_expire_keys,
+)
 from brokers.embedded.engine.core.queue.gate import Gate
 from brokers.embedded.engine.core.queue.gate_record import GateRecord
 from brokers.embedded.engine.core.queue.journal import JournalApplied
@@ -225,6 +232,8 @@ class QueueLeader:
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
         self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
+        if state.keys.has_window(FORWARDED_RULE.scope):
+            publishes.forwarded_keys_expire_at = now + FORWARDED_RULE.ttl
         self.settlements = settlements = Settlements(
             group, state, dispatcher, limits, recorder, outbox, self.gate
         )
@@ -409,6 +418,9 @@ class QueueLeader:
             others.append(lowered)
         while self.consumer_nodes.entries:
             others.append(self.consumer_nodes.entries.pop(0))
+        if now >= self.publishes.forwarded_keys_expire_at:
+            self.publishes.forwarded_keys_expire_at = NEVER
+            others.append(encode_expire_keys(FORWARDED_RULE.scope, now))
         is_idle = self.limits.is_over_share and self.outbox.last_index <= self.state.applied
         if is_idle and (keys := self.limits.take_key_expiry_entry(now)) is not None:
             others.append(keys)
@@ -471,6 +483,7 @@ class QueueLeader:
             self.limits.due,
             self.gate.due,
             self.consumer_nodes.due,
+            self.publishes.forwarded_keys_expire_at,
             self.deliveries.lower_watermark_at,
             self.commands.close_deadline,
             self._delete_deadline,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue.deduplication import (
     CLAIM_FORMAT,
+    FORWARDED_RULE,
     IN_QUEUE,
     DeduplicationRule,
     extract_keys,
@@ -18,7 +19,7 @@ from brokers.embedded.engine.core.queue.journal import MessageEvent
 from brokers.embedded.engine.core.queue.priorities import has_high_priority
 from brokers.embedded.engine.core.queue.state import Enqueued, OutOfOrder, QueueState
 from brokers.embedded.engine.core.queue_protocol import messages as m
-from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import ExpiryAndLimits
+from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, ExpiryAndLimits
 from brokers.embedded.engine.core.queue_protocol.outbox import Outbox
 from brokers.embedded.engine.core.queue_protocol.recorder import Recorder
 
@@ -44,6 +45,8 @@ class Publishes:
         self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self.cluster_format: Callable[[], int] = lambda: CLAIM_FORMAT
+        self.forwarded_keys_expire_at = NEVER
+        """The time (ms) at which the last key of ``FORWARDED_RULE`` expires. An idle queue then frees them."""
         self.duplicate_count = 0
         """The number of messages that this leader has dropped as duplicates."""
         self.is_held: Callable[[], bool] = bool
@@ -163,7 +166,9 @@ class Publishes:
     def _take_entry(self, now: int) -> bytes:
         keys, is_high = self._batch_properties.popleft()
         for key in keys:
-            if (position := self._state.keys.find_position(key)) is not None:
+            if key.scope == FORWARDED_RULE.scope:
+                self.forwarded_keys_expire_at = now + key.ttl
+            elif (position := self._state.keys.find_position(key)) is not None:
                 self._limits.expire_if_due(position)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
         accepted_count = self._limits.admit(self.batches[0], repeated_count)

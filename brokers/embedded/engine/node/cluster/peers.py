@@ -70,7 +70,8 @@ MIN_RELAY_CONNECTION_AGE_TICKS: Final = 150
 
 After a restart or a partition, the direct connection usually returns within this time, so no relay is needed.
 """
-PROBE_INTERVALS_S: Final = (0.002, 0.01, 0.05, 0.15, 0.0)
+# mypyc cannot read a constant whose type is a fixed-length tuple of floats.
+PROBE_INTERVALS_S: Final[tuple[float, ...]] = (0.002, 0.01, 0.05, 0.15, 0.0)
 HEARTBEAT_TICKS: Final = 25
 """Ticks between heartbeats (half a second)."""
 CONNECTION_TIMEOUT_TICKS: Final = 100
