@@ -307,7 +307,8 @@ class Deliveries:
             self.lower_watermark_at = now + LOWER_WATERMARK_AFTER_MS
             return None
         self.lower_watermark_at, min_step = NEVER, WATERMARK_STEP_RANGE[0]
-        needed = max(self._delivered_end, self._dispatcher.cursor) + min_step
+        lead = max(min_step, self._dispatcher.usable_credit)
+        needed = max(self._delivered_end, self._dispatcher.cursor) + lead
         if self._proposed_watermark <= needed + min_step:
             return None
         self._proposed_watermark, self._watermark_step, self.is_lowering_watermark = needed, min_step, True
