@@ -11,7 +11,6 @@ from tests.cluster.harness import Cluster
 from tests.cluster.traffic import Traffic
 
 QUEUE = "orders"
-GET_EMPTY = (60, 72)
 
 
 def test_other_nodes_deliver_while_leader_is_paused(cluster: Cluster) -> None:
@@ -44,22 +43,25 @@ def test_resumed_leader_does_not_deliver_settled_messages(cluster: Cluster) -> N
     holder = RawClient(cluster.node(leader).amqp)
     holder.consume(QUEUE, 1)
     assert _next_body(holder) == b"0"
-    getter = RawClient(cluster.node(leader).amqp)
+    counter = RawClient(cluster.node(leader).amqp)
     cluster.pause(leader)
     # Both requests wait in the paused node's socket buffers.
     holder.socket.sendall(method(60, 80, struct.pack(">QB", 1, 0)))
-    getter.socket.sendall(method(60, 70, b"\0\0" + short(QUEUE) + b"\0"))
+    counter.socket.sendall(method(50, 10, b"\0\0" + short(QUEUE) + b"\1" + bytes(4)))
     successor = cluster.wait_for_leader(QUEUE, leader)
     with channel_on(cluster, successor) as channel:
-        for _ in range(100):
+        # The oldest messages stay with the paused node, which may have delivered them.
+        withheld_count = int(get(channel, QUEUE)[2])
+        for _ in range(withheld_count + 1, 100):
             get(channel, QUEUE)
-    cluster.wait_for(
-        lambda: cluster.queue(QUEUE, node=successor)["messages"] == 0, "all messages are acknowledged"
-    )
     # Otherwise it would learn of its successor before it reads the clients' requests.
     _wait_until_links_closed(cluster, leader)
     cluster.resume(leader)
-    getter.expect(*GET_EMPTY)
+    (ready,) = struct.unpack(">I", counter.expect(50, 11)[-8:-4])
+    assert ready <= withheld_count
+    for number in range(1, withheld_count):
+        assert _next_body(holder) == b"%d" % number
+        holder.socket.sendall(method(60, 80, struct.pack(">QB", number + 1, 0)))
     with channel_on(cluster, successor) as channel:
         channel.basic_publish("", QUEUE, b"new")
     assert _next_body(holder) == b"new"

@@ -279,8 +279,10 @@ class DeduplicationCache:
     def memory_bytes(self) -> int:
         return KEY_BYTES * (len(self._in_queue) + self._window_key_count)
 
-    def has_window(self, scope: int) -> bool:
-        return scope in self._windows
+    def find_last_expiry(self, scope: int) -> int | None:
+        """Return the time (ms) at which the newest key of a window expires, or None if it has no keys."""
+        window = self._windows.get(scope)
+        return next(reversed(window.values())) if window else None
 
     def check_duplicate(self, key: DeduplicationKey, position: int, stamp: int) -> bool:
         """Return whether ``key`` is a duplicate. If not, record it for ``position`` at time ``stamp`` (ms)."""

@@ -232,8 +232,6 @@ class QueueLeader:
         self._requests = requests = PendingRequests(outbox)
         self._handshakes = Handshakes(group, term, outbox, restart_count)
         self.publishes = publishes = Publishes(group, state, dispatcher, limits, recorder, outbox)
-        if state.keys.has_window(FORWARDED_RULE.scope):
-            publishes.forwarded_keys_expire_at = now + FORWARDED_RULE.ttl
         self.settlements = settlements = Settlements(
             group, state, dispatcher, limits, recorder, outbox, self.gate
         )

@@ -45,7 +45,7 @@ class Publishes:
         self.exchange_deduplication: Callable[[], Mapping[str, DeduplicationRule]] = dict
         """Returns the deduplication rules of the vhost's exchanges, by exchange name."""
         self.cluster_format: Callable[[], int] = lambda: CLAIM_FORMAT
-        self.forwarded_keys_expire_at = NEVER
+        self.forwarded_keys_expire_at = state.keys.find_last_expiry(FORWARDED_RULE.scope) or NEVER
         """The time (ms) at which the last key of ``FORWARDED_RULE`` expires. An idle queue then frees them."""
         self.duplicate_count = 0
         """The number of messages that this leader has dropped as duplicates."""
