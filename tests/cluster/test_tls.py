@@ -33,6 +33,7 @@ class Authority:
         self._key = folder / "ca.key"
         _openssl(
             *("req", "-x509", *NEW_KEY, "-nodes", "-days", "2"),
+            *("-addext", "keyUsage=critical,keyCertSign,cRLSign"),  # Python 3.13 and later require it.
             *("-subj", "/CN=Test Authority", "-keyout", str(self._key), "-out", str(self.cert)),
         )
 

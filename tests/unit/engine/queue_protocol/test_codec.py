@@ -36,6 +36,7 @@ fields: dict[object, st.SearchStrategy[object]] = {
     EmptyCheck: st.sampled_from(EmptyCheck),
     bytes: st.binary(max_size=50) | st.just(bytes(MAX_COPIED_BYTES + 1)),
     list[Run]: runs,
+    tuple[Run, ...]: runs.map(tuple),
     list[m.Piece]: pieces(),
 }
 
