@@ -72,7 +72,10 @@ def is_new_data(home: Path) -> bool:
     """Return whether ``home`` has no cluster, or one that an image newer than release 0.9 has founded."""
     cluster_file = ClusterConfig.path(home)
     try:
-        return cluster_file.with_name(FOUNDING_FORMAT_FILE).exists() or not cluster_file.exists()
+        cluster_file.stat()  # Since Python 3.14, ``exists`` reports an inaccessible file as missing.
+        return cluster_file.with_name(FOUNDING_FORMAT_FILE).exists()
+    except (FileNotFoundError, NotADirectoryError):
+        return True
     except PermissionError:
         # The entry point reads the settings as root, which cannot enter the data without CAP_DAC_OVERRIDE.
         return False
