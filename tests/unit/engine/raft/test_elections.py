@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from brokers.embedded.engine.core.raft.group import MAX_TIE_BREAK_ROUNDS
 from brokers.embedded.engine.core.raft.messages import (
     SHORT_TIMEOUT_FLAG,
     AppendEntries,
@@ -282,3 +283,17 @@ def test_rejoining_replica_forms_no_majority_with_a_removed_member(filled: int) 
     cluster.isolate(3)
     cluster.run(5)
     assert not any(cluster[node].multi.is_leader(1) for node in (1, 2))
+
+
+def test_split_vote_is_resolved_when_elections_are_slow() -> None:
+    """Both candidates measure the same election duration, which must not give them the same timeout."""
+    cluster = Cluster()
+    cluster.isolate(3)
+    candidates = [cluster[1].multi, cluster[2].multi]
+    for multi in candidates:
+        multi.tick(cluster.now)
+        multi._context.election_duration = 1.0
+        multi._groups[1].campaign_attempts = MAX_TIE_BREAK_ROUNDS
+        multi._groups[1].become_candidate(force=False)
+    cluster.run(15)
+    assert [multi.status(1).term for multi in candidates if multi.is_leader(1)] == [2]

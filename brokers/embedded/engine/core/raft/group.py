@@ -407,10 +407,14 @@ class Group:
         self.leave_role()
         self.enter_term(self.term + 1, vote=context.me)
         self.role = Role.CANDIDATE
+        # Rounds that were shorter than the round trip must not use up the tie-break after a split vote.
+        self.campaign_attempts = min(self.campaign_attempts, 1)
         self.report_role()
-        timeout = context.settings.election_timeout
-        wait = max(context.random_between(timeout / 2, timeout), 3 * context.election_duration)
-        context.timers.set(self.id, Timer.ELECTION, context.now + wait)
+        # Rivals measure the same duration. Unless the random range grows with it, they split every vote (5.2).
+        min_wait = max(context.settings.election_timeout / 2, 2 * context.election_duration)
+        context.timers.set(
+            self.id, Timer.ELECTION, context.now + context.random_between(min_wait, 2 * min_wait)
+        )
         request = RequestVote(self.id, self.term, self.log.last, self.log.last_term, force)
         for node in self.membership.voters:
             if node != context.me:
