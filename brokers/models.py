@@ -26,15 +26,12 @@ from brokers import adapters
 from brokers.adapters.interfaces.cluster import Cluster as ClusterAdapter
 from brokers.adapters.interfaces.messages import Message, body_of
 from brokers.adapters.masked import Masker
-from brokers.adapters.types import Queue
 from brokers.backup_storage.keys import current_key_id
-from brokers.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
-from brokers.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
-from brokers.db.encrypted_fields import EncryptedJSONField
-from brokers.db.leases import MAX_CLOCK_SKEW
-from brokers.db.name_fields import EscapedJSONField, NameField, TranslatableTextField
-from brokers.patterns.wildcards import matcher, matches_wildcard
-from brokers.permissions.authorization import (
+from brokers.domain.types import Queue
+from brokers.framework.db.encrypted_fields import EncryptedJSONField
+from brokers.framework.db.leases import MAX_CLOCK_SKEW
+from brokers.framework.db.name_fields import EscapedJSONField, NameField, TranslatableTextField
+from brokers.framework.permissions.authorization import (
     EXPORT,
     READ,
     UNMASK,
@@ -46,9 +43,12 @@ from brokers.permissions.authorization import (
     Resource,
     authorize,
 )
-from brokers.permissions.permission_scope import WHOLE_CLUSTER, Scope
+from brokers.framework.permissions.permission_scope import WHOLE_CLUSTER, Scope
 from brokers.signals import operation_state_changed
+from brokers.text.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
+from brokers.text.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
 from brokers.text.operation_labels import IMPLIED_TARGETS, format_target, operation_title
+from brokers.text.patterns.wildcards import matcher, matches_wildcard
 
 
 class RoleLimit(models.Model):

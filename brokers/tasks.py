@@ -6,7 +6,7 @@ import logging
 
 from celery import shared_task
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.features.backups import schedule
 from brokers.framework.operations import runner, worker
 from brokers.models import Cluster

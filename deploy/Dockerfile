@@ -14,9 +14,10 @@ RUN --mount=type=secret,id=ca-bundle \
     && pip install --quiet --no-cache-dir --no-compile --require-hashes -r compile.lock
 # Only the engine and the modules that it imports, so that other changes reuse the compiled layer.
 COPY compile_engine.py .
-COPY brokers/__init__.py brokers/allocator.py brokers/content_encoding.py brokers/directories.py brokers/hardware.py brokers/tls.py brokers/
-COPY brokers/environment brokers/environment
-COPY brokers/patterns brokers/patterns
+COPY brokers/__init__.py brokers/
+COPY brokers/system brokers/system
+COPY brokers/text/__init__.py brokers/text/content_encoding.py brokers/text/
+COPY brokers/text/patterns brokers/text/patterns
 COPY brokers/embedded/__init__.py brokers/embedded/
 COPY brokers/embedded/engine brokers/embedded/engine
 RUN python compile_engine.py \

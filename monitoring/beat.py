@@ -16,7 +16,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
-from brokers.db import leases
+from brokers.framework.db import leases
 from monitoring import heartbeats
 from monitoring.models.alerts import Heartbeat
 

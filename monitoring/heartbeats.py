@@ -12,7 +12,7 @@ from django.db import transaction
 from django.db.models import Min, Q
 from django.utils import timezone
 
-from brokers.db import leases
+from brokers.framework.db import leases
 from monitoring.models.alerts import Heartbeat
 from monitoring.models.channels import Notification
 

@@ -12,10 +12,10 @@ from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from brokers.db.batches import delete_in_batches
 from brokers.features.messages import uploads
 from brokers.features.messages.operations import export
 from brokers.features.retention.operations import retention_period
+from brokers.framework.db.batches import delete_in_batches
 from brokers.models import Event
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, schedule

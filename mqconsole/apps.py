@@ -5,7 +5,7 @@ from importlib import import_module
 from django.apps import AppConfig
 from django.core import checks
 
-from brokers.allocator import limit_retained_memory
+from brokers.system.allocator import limit_retained_memory
 from mqconsole.redis_cache import check_redis_authentication
 
 

@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.urls import path, re_path
 
-from brokers.network.fair_budget import BudgetExceeded
+from brokers.system.network.fair_budget import BudgetExceeded
 from mqconsole.proxied_requests import allow_underscores_in_host_names
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")

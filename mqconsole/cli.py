@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from brokers.embedded.engine import __version__, secret_files
-from brokers.environment import ConfigError
 from brokers.management import lifecycle
+from brokers.system.environment import ConfigError
 from mqconsole import paths
 from mqconsole.container.process import adapt_to_container
 
@@ -316,7 +316,7 @@ def _diagnose_database() -> str | None:
     from django.db import OperationalError, connection
     from django.db.migrations.executor import MigrationExecutor
 
-    from brokers.db.migration_history import diagnose_migration_history
+    from brokers.framework.db.migration_history import diagnose_migration_history
 
     try:
         if problem := diagnose_migration_history(connection):

@@ -30,8 +30,8 @@ from twisted.protocols.policies import ProtocolWrapper
 from brokers.adapters import VERSION
 from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER, is_signed
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES as MAX_DEFINITIONS_BYTES
-from brokers.network.fair_budget import BudgetExceeded
-from brokers.permissions.authorization import MANAGE, OPERATE
+from brokers.framework.permissions.authorization import MANAGE, OPERATE
+from brokers.system.network.fair_budget import BudgetExceeded
 from mqconsole.accounts.client_ip import client_network, is_trusted_proxy, network_of
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.sessions import SessionStore

@@ -15,7 +15,7 @@ from django.http.response import HttpResponseBase
 from django.urls import set_script_prefix
 from django.utils.deprecation import MiddlewareMixin
 
-from brokers.environment.variable import PATH_PREFIX
+from brokers.system.environment.variable import PATH_PREFIX
 from monitoring.websockets.middleware import Application
 
 PREFIX_HEADER: Final = b"x-forwarded-prefix"

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from brokers.environment import VARIABLES, env
-from brokers.environment.variable import PATH
+from brokers.system.environment import VARIABLES, env
+from brokers.system.environment.variable import PATH
 from mqconsole.container import volume
 
 _PACKAGE_DIR: Final = Path(__file__).resolve().parent

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from brokers.embedded.ctl.main import run
-from brokers.environment import env
+from brokers.system.environment import env
 from mqconsole import paths, report_command
 from mqconsole.container import stop
 from mqconsole.container.process import adapt_to_container

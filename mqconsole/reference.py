@@ -32,9 +32,9 @@ from brokers.embedded.http_api.prometheus.exposition import (
 from brokers.embedded.http_api.prometheus.objects import CHANNEL_FAMILIES, CONNECTION_FAMILIES
 from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
 from brokers.embedded.http_api.resources import ROUTES
-from brokers.environment import VARIABLES, Environment
-from brokers.environment.variable import Section
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.system.environment import VARIABLES, Environment
+from brokers.system.environment.variable import Section
 from monitoring.prometheus import clusters, queues
 from monitoring.timeseries.metric import METRICS
 from mqconsole import cli

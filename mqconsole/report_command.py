@@ -11,7 +11,7 @@ from brokers.embedded.ctl.errors import ExitCode, failure
 from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import Message
 from brokers.embedded.ctl.registry import commands
-from brokers.environment import env
+from brokers.system.environment import env
 
 STANDARD_OUTPUT: Final = "-"
 TIMEOUT_S: Final = 20

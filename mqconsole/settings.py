@@ -12,8 +12,8 @@ from django.core.exceptions import ImproperlyConfigured
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, check_home_format
 from brokers.embedded.supervisor import private_files
-from brokers.environment import ConfigError, Environment
-from brokers.environment.variable import MailServer
+from brokers.system.environment import ConfigError, Environment
+from brokers.system.environment.variable import MailServer
 from mqconsole import paths
 
 env = Environment(error=ImproperlyConfigured)

@@ -19,7 +19,7 @@ from django.core.handlers.asgi import ASGIRequest
 from django.db import Error
 from django.http import HttpRequest
 
-from brokers.network.fair_budget import BudgetExceeded, FairBudget, FairSemaphore
+from brokers.system.network.fair_budget import BudgetExceeded, FairBudget, FairSemaphore
 from monitoring.websockets.middleware import Application
 from mqconsole.accounts.client_ip import client_network
 from mqconsole.accounts.models import ApiToken

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
-from brokers.adapters.types import QueueKey
+from brokers.archiver.writer import Archiver, ArchiveSettings
 from brokers.backup_storage.archive.store import ArchiveStore
-from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
+from brokers.domain.types import QueueKey
 from brokers.features.backups.archive.runner import archive_keys, enable, refresh
 from brokers.models import Archive, Cluster
 from tests.timeouts import until

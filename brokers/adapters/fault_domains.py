@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from brokers.adapters.types import Node, Queue
+from brokers.domain.types import Node, Queue
 from brokers.embedded.engine.core.metadata import placement
 from brokers.embedded.engine.core.metadata.placement import FaultDomain, tolerated_failures
 

@@ -10,7 +10,7 @@ from brokers.embedded.engine.build_info import BUILD as BUILD
 from brokers.embedded.engine.core.metadata.handlers.topology import MAX_QUEUES as MAX_QUEUES
 from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS
-from brokers.environment import env
+from brokers.system.environment import env
 
 SUPPORTED_PLUGINS: Final = frozenset((*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS))
 DEFAULT_MAX_CONNECTIONS: Final = 25_000

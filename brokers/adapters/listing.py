@@ -10,7 +10,7 @@ from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE as MAX_PAGE_SI
 from brokers.embedded.engine.control.listing import Listing as Listing
 from brokers.embedded.engine.control.listing import Query, select
 from brokers.embedded.engine.control.listing import all_rows as all_rows
-from brokers.patterns.wildcards import search_matcher as search_matcher
+from brokers.text.patterns.wildcards import search_matcher as search_matcher
 
 Row = TypeVar("Row")
 

@@ -16,9 +16,7 @@ from typing import Any, Final
 
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, Mqtt, MqttSessionDetails, RetainedPage
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups, TrafficControl
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.dead_letters import (
     DeadLetters,
     DeadLetterSummary,
@@ -35,11 +33,9 @@ from brokers.adapters.interfaces.messages import (
 from brokers.adapters.interfaces.retained import History, OutcomeFilter, Retained, Selection, SelectionResult
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.proxy import override
-from brokers.adapters.types import QueueKey
-from brokers.bodies.bounded_json import MAX_CHARS
-from brokers.bodies.json_text import is_json
-from brokers.bodies.masking import MASK, Mask
-from brokers.bodies.message_body import CONTROL_CHARACTERS, DecodedBody
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.dead_letter_causes import (
     EXCEPTION_HEADERS,
     MAX_SHAPE_KEY_CHARS,
@@ -48,6 +44,10 @@ from brokers.embedded.engine.control.dead_letter_causes import (
 )
 from brokers.embedded.engine.control.error_headers import SUMMARY_HEADERS
 from brokers.embedded.engine.control.gate_rows import MAX_NAME_CHARACTERS
+from brokers.text.bodies.bounded_json import MAX_CHARS
+from brokers.text.bodies.json_text import is_json
+from brokers.text.bodies.masking import MASK, Mask
+from brokers.text.bodies.message_body import CONTROL_CHARACTERS, DecodedBody
 from brokers.text.translatable import gettext as _
 
 SEARCH_TIMEOUT_S: Final = 2.0

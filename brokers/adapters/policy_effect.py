@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of, strictest_behavior
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.engine.core.queue.settings import Overflow, QueueSettings
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import product
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds, merge_definitions
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.engine.core.queue.priorities import MAX_NORMAL_PRIORITY
 from brokers.embedded.engine.core.queue.settings import UNLIMITED, Overflow, QueueSettings, resolve_settings
 

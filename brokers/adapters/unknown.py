@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final, NoReturn, get_args
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import Capability, ClusterUpdate
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Capability, ClusterUpdate
 
 _CAPABILITIES: Final[tuple[Capability, ...]] = get_args(Capability)
 

@@ -19,14 +19,14 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.administration import User
 from brokers.adapters.listing import search_matcher
+from brokers.domain.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
 from brokers.models import BrokerUser, Cluster, Operation
-from brokers.permissions.authorization import MANAGE
 from brokers.text.naming import NameConverter
 
 PER_PAGE: Final = 50

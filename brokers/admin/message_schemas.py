@@ -9,8 +9,8 @@ from django.contrib import admin
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.bodies.message_body import Schema, validate_schema
 from brokers.models import MessageSchema
+from brokers.text.bodies.message_body import Schema, validate_schema
 
 MAX_SCHEMA_BYTES: Final = 512 * 1024
 

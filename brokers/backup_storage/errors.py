@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from brokers.adapters.errors import ClusterError, ClusterUnavailable
+from brokers.domain.errors import ClusterError, ClusterUnavailable
 
 
 class BackupError(ClusterError):

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from django.conf import settings
 
 from brokers.backup_storage.errors import BackupError
-from brokers.environment import env
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
 KEY_ENV_VAR: Final = "MQ_BACKUP_KEY"

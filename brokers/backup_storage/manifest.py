@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from brokers.adapters.interfaces.content import DELAYED, MAX_POSITION, SourceKey, TimeIndex
-from brokers.adapters.stream_gaps import Gap, clip, count_messages
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import KEY_ID_PATTERN, Keys
 from brokers.backup_storage.signing import sign_document, verify_document
 from brokers.backup_storage.store import FILE_PATTERN, Store
+from brokers.domain.content import DELAYED, MAX_POSITION, SourceKey, TimeIndex
+from brokers.domain.stream_gaps import Gap, clip, count_messages
 from brokers.text.translatable import gettext as _
 
 FORMAT_VERSION: Final = 6

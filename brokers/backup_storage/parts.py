@@ -11,11 +11,11 @@ from typing import Final
 
 import zstandard
 
-from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import MAX_UNCOMPRESSED_BYTES, File
 from brokers.backup_storage.store import Store
+from brokers.domain.entries import BlockReader, MessageBlock
 from brokers.text.translatable import gettext as _
 
 TARGET_PART_BYTES: Final = 32 << 20

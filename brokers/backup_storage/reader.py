@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 
-from brokers.adapters.entries import MessageBlock
-from brokers.adapters.interfaces.content import Definitions
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File, Manifest, SavedQueue, read_manifest
 from brokers.backup_storage.parts import decode_blocks, fetch_verified, get_file, split_block
 from brokers.backup_storage.selection import Selection
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Definitions
+from brokers.domain.entries import MessageBlock
 from brokers.text.translatable import gettext as _
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from brokers.environment import env
+from brokers.system.environment import env
 
 SCHEMES: Final = ("s3://", "s3a://")
 MULTIPART_CHUNK_BYTES: Final = 8 << 20

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from brokers.adapters.interfaces.content import DELAYED, DelayedExchange
-from brokers.adapters.types import Queue
+from brokers.domain.content import DELAYED, DelayedExchange
+from brokers.domain.types import Queue
 
 Selection = list[list[str]] | None
 """A list of [vhost, name] for queues and [vhost, name, "delayed"] for delayed exchanges.

@@ -18,7 +18,7 @@ from django.conf import settings
 from brokers.backup_storage import remote
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backup_storage.remote import RemoteFileSystem
-from brokers.directories import create_directory, sync_directory
+from brokers.system.directories import create_directory, sync_directory
 from brokers.text.translatable import gettext as _
 
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,79}")

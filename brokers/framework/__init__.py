@@ -1,1 +1,1 @@
-"""The mechanisms on which the features are built: operations, live pages and base views."""
+"""The mechanisms on which the features are built: operations, pages, permissions and database helpers."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.models import Cluster
 from brokers.signals import action_performed
 from brokers.text.naming import queue_name

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.filters import filter_lines

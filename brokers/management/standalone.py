@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from brokers.embedded.supervisor.home import HomeError
 from brokers.embedded.supervisor.supervisor import StartFailed
-from brokers.environment import ConfigError, env
+from brokers.system.environment import ConfigError, env
 
 STARTUP_ERRORS: Final = (ConfigError, HomeError, StartFailed)
 

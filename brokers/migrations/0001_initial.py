@@ -1,4 +1,4 @@
-import brokers.db.encrypted_fields
+import brokers.framework.db.encrypted_fields
 import django.db.models.deletion
 import django.utils.timezone
 from django.conf import settings
@@ -34,7 +34,7 @@ class Migration(migrations.Migration):
                 ('slug', models.SlugField(help_text='Identifies the cluster in URLs.', unique=True)),
                 ('name', models.CharField(max_length=100)),
                 ('kind', models.CharField(choices=[('embedded', 'embedded'), ('rabbitmq', 'RabbitMQ')], default='embedded', max_length=20)),
-                ('settings', brokers.db.encrypted_fields.EncryptedJSONField(blank=True, default=dict, help_text='Connection settings. Empty for the embedded cluster.')),
+                ('settings', brokers.framework.db.encrypted_fields.EncryptedJSONField(blank=True, default=dict, help_text='Connection settings. Empty for the embedded cluster.')),
                 ('created', models.DateTimeField(auto_now_add=True)),
             ],
             options={

@@ -15,18 +15,18 @@ from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from brokers.adapters.health import Health
-from brokers.adapters.types import CONSOLE_VHOST, Queue, ResourceOwner, SiteRole
+from brokers.domain.health import Health
+from brokers.domain.types import CONSOLE_VHOST, Queue, ResourceOwner, SiteRole
 from brokers.features.moves.shovels import move_unsupported_reason
 from brokers.framework.live.colors import metric_color
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
+from brokers.framework.permissions.authorization import Access, Resource
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui import client_snippets, navigation
 from brokers.framework.ui.base import can_open
 from brokers.framework.ui.labels import as_sentence
 from brokers.models import Cluster, SavedView
-from brokers.permissions.authorization import Access, Resource
-from brokers.permissions.permission_scope import Scope
 from brokers.text import naming
 from brokers.text.installation import is_container
 

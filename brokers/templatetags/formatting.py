@@ -16,7 +16,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.live.owners import describe_owner, describe_restriction
 from brokers.framework.live.state import Totals
 from brokers.framework.ui.labels import SITE_ROLE_STYLES, STATUS_STYLES, StatusStyle

@@ -15,7 +15,7 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.live.page import row_cache
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.templatetags.components import sparkline

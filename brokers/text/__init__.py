@@ -1,1 +1,1 @@
-"""Formats numbers, names, labels and translatable strings for users."""
+"""Decodes, matches and formats text: message bodies, users' patterns, numbers, names and translatable strings."""

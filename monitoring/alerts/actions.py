@@ -15,8 +15,8 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
+from brokers.framework.permissions.authorization import ALL_CLUSTERS, Principal, Requirement, authorize
 from brokers.models import Cluster
-from brokers.permissions.authorization import ALL_CLUSTERS, Principal, Requirement, authorize
 from brokers.signals import action_performed
 from monitoring import signals
 from monitoring.alerts import builtin

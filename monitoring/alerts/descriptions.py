@@ -8,7 +8,7 @@ import msgspec
 from django.utils.translation import gettext as _
 from django.utils.translation import override
 
-from brokers.adapters.types import ResourceOwner
+from brokers.domain.types import ResourceOwner
 from brokers.framework.live.owners import describe_owner, get_advice
 from brokers.text.formatting import duration, size
 from monitoring.alerts.rules.affected import names_of

@@ -18,8 +18,8 @@ from typing import Final
 from django.db import transaction
 from django.utils import timezone
 
-from brokers.db import leases
 from brokers.features.migration.state import MigrationState
+from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts import metrics, writer

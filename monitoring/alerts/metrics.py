@@ -11,10 +11,10 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
-from brokers.adapters.errors import ClusterError
-from brokers.adapters.health import Health
-from brokers.adapters.types import ClusterUpdate
-from brokers.db import leases
+from brokers.domain.errors import ClusterError
+from brokers.domain.health import Health
+from brokers.domain.types import ClusterUpdate
+from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts.rules.evaluate import MetricsSnapshot

@@ -9,7 +9,7 @@ from statistics import median_low
 from typing import Final, Literal, get_args
 
 from brokers.adapters.interfaces.clients import SLOW_AFTER_S, STUCK_AFTER_S, Consumer
-from brokers.adapters.types import DiscardReason, Queue
+from brokers.domain.types import DiscardReason, Queue
 from brokers.text.naming import escape_for_storage
 from monitoring.timeseries.live import (
     MAX_WAIT_S,

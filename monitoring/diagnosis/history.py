@@ -7,7 +7,7 @@ from itertools import pairwise
 from statistics import fmean, median_low
 from typing import Final
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from monitoring.diagnosis.causes import History
 
 Samples = Sequence[Mapping[str, float]]

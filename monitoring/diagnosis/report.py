@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils.translation import gettext, override
 from django.utils.translation import gettext_noop as _
 
-from brokers.adapters.types import DiscardReason, QueueKey
+from brokers.domain.types import DiscardReason, QueueKey
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
 from brokers.text.formatting import duration, number, rate, rate_limit

@@ -9,10 +9,10 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.live.query_cache import query_cache
 from brokers.models import Cluster
 from brokers.text.naming import escape_for_storage

@@ -17,7 +17,7 @@ from django.utils.timezone import localtime
 from django.utils.translation import get_language
 from django.utils.translation import gettext as _
 
-from brokers.adapters.types import CONSOLE_VHOST, QueueKey
+from brokers.domain.types import CONSOLE_VHOST, QueueKey
 from brokers.features.retention.operations import retention_period
 from brokers.framework.live.charts import Annotation
 from brokers.framework.live.colors import series_colors

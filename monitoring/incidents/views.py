@@ -12,10 +12,10 @@ from django.shortcuts import get_object_or_404, render
 from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
 
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import streaming_download
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from brokers.text.formatting import duration
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.views.active import VIEW_ALERTS

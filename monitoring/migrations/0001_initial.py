@@ -1,4 +1,4 @@
-import brokers.db.encrypted_fields
+import brokers.framework.db.encrypted_fields
 import django.db.models.deletion
 import django.utils.timezone
 import uuid
@@ -22,7 +22,7 @@ class Migration(migrations.Migration):
                 ('id', models.BigAutoField(auto_created=True, primary_key=True, serialize=False, verbose_name='ID')),
                 ('name', models.CharField(max_length=100, unique=True)),
                 ('kind', models.CharField(choices=[('email', 'e-mail'), ('webhook', 'webhook'), ('apprise', 'chat or pager (Apprise)')], max_length=10)),
-                ('settings', brokers.db.encrypted_fields.EncryptedJSONField(default=dict)),
+                ('settings', brokers.framework.db.encrypted_fields.EncryptedJSONField(default=dict)),
                 ('enabled', models.BooleanField(default=True)),
                 ('failing_since', models.DateTimeField(editable=False, help_text='The start of the current run of failures. Empty if the last attempt succeeded.', null=True)),
                 ('created', models.DateTimeField(default=django.utils.timezone.now)),

@@ -13,10 +13,10 @@ from django.db.models import Q
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from brokers.adapters.types import CONSOLE_VHOST
-from brokers.db.name_fields import EscapedJSONField
+from brokers.domain.types import CONSOLE_VHOST
+from brokers.framework.db.name_fields import EscapedJSONField
 from brokers.models import Cluster
-from brokers.patterns.wildcards import matcher
+from brokers.text.patterns.wildcards import matcher
 
 BACKLOG_METRIC_PREFIXES: Final = (
     "ready", "unacked", "depth", "oldest_age", "wait", "limit_share", "utilisation", "ack_rate", "deliver_rate",

@@ -8,7 +8,7 @@ from django.db import models
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from brokers.db.encrypted_fields import EncryptedJSONField
+from brokers.framework.db.encrypted_fields import EncryptedJSONField
 from monitoring.models.alerts import Alert, AlertChange, Severity
 
 

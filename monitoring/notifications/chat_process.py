@@ -1,7 +1,7 @@
 """A subprocess that sends one message with Apprise. It reads and writes JSON on stdin and stdout.
 
 Apprise supports over a hundred services, follows redirects and resolves host names itself. To prevent
-server-side request forgery, every name lookup in this process is checked by ``brokers.network.safe_http``. Only
+server-side request forgery, every name lookup in this process is checked by ``safe_http``. Only
 HTTPS services are allowed, and none that runs programs, writes files or loads code. Options that read files
 or disable certificate verification are rejected. The process has none of the console's secrets and can be
 killed safely.
@@ -24,7 +24,7 @@ from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 
 ALLOWED_SERVICES: Final = frozenset(
     {

@@ -17,7 +17,7 @@ from django.core.validators import validate_email
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from brokers.tls import restrict_context
+from brokers.system.tls import restrict_context
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 MAX_RECIPIENTS: Final = 50

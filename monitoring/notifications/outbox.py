@@ -15,7 +15,7 @@ from django.db.models import Exists, Min, OuterRef, QuerySet
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from brokers.db import leases
+from brokers.framework.db import leases
 from monitoring.models import Alert, AlertChange, Notification, Route
 from monitoring.notifications import payload, routing
 

@@ -16,7 +16,7 @@ from django.conf import settings
 from django.urls import reverse
 from django.utils.translation import override
 
-from brokers.adapters.types import CONSOLE_VHOST
+from brokers.domain.types import CONSOLE_VHOST
 from brokers.framework.live.locale import without_prefix
 from brokers.text.naming import escape_for_storage
 from monitoring.alerts.descriptions import describe

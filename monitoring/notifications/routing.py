@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from brokers.patterns.wildcards import matches_wildcard
+from brokers.text.patterns.wildcards import matches_wildcard
 from monitoring.models import Route
 from monitoring.models.alerts import Severity
 

@@ -21,7 +21,7 @@ from django.db.models.fields.json import KT
 from django.db.models.functions import Coalesce, Least
 from django.utils import timezone
 
-from brokers.db import leases
+from brokers.framework.db import leases
 from monitoring.models import Alert, Channel, Delivery, Notification
 from monitoring.notifications import rate_limits
 from monitoring.notifications.message import AlertMessage, DeliveryError, compose

@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 
 from django.utils.translation import gettext as _
 
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from monitoring.notifications import payload
 from monitoring.notifications.message import AlertMessage, DeliveryError
 

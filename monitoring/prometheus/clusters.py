@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.http_api.prometheus.exposition import ExportedMetric
 from brokers.framework.live.placement import fault_tolerance
 from brokers.framework.live.state import State

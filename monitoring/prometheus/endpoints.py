@@ -11,11 +11,11 @@ from typing import Final, TypeVar
 
 from django.db import Error
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import Channel, Connection
 from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.adapters.listing import Listing, Query
-from brokers.adapters.types import Node, Queue, Replica
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import Node, Queue, Replica
 from brokers.embedded.http_api.prometheus.exporter import OBJECT_FAMILIES, Exporter
 from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, Exposition, Labeled, Labels
 from brokers.embedded.http_api.prometheus.histograms import PERCENTILE_FAMILY
@@ -25,7 +25,7 @@ from brokers.embedded.http_api.prometheus.site import ROLE_METRICS
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state, restart_if_reconfigured
 from brokers.models import Cluster
-from brokers.patterns.wildcards import matcher
+from brokers.text.patterns.wildcards import matcher
 from monitoring.diagnosis.sources import list_dead_letter_queues
 from monitoring.prometheus import console
 from monitoring.prometheus.clusters import AVAILABILITY_METRICS, CLUSTER_METRICS

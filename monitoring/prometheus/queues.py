@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.adapters.fault_domains import target_replica_count
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from brokers.embedded.http_api.prometheus.exposition import COUNTER, ExportedMetric, aggregate
 from monitoring.timeseries import live
 

@@ -6,7 +6,7 @@ import time
 
 from django import template
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.features.queues.views.pages import BaseQueuePage
 from monitoring.diagnosis.report import Report

@@ -12,9 +12,9 @@ from dataclasses import asdict
 from typing import Final
 
 from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
-from brokers.adapters.health import AffectedObjects, Health
 from brokers.adapters.interfaces.clients import STUCK_AFTER_S
-from brokers.adapters.types import Node, Queue, SiteRole, list_restrictions
+from brokers.domain.health import AffectedObjects, Health
+from brokers.domain.types import Node, Queue, SiteRole, list_restrictions
 from brokers.text.naming import escape_for_storage, queue_name
 from monitoring.timeseries.metric import PERCENTILE_METRICS
 from monitoring.timeseries.subject import Subject, subject_of_queue

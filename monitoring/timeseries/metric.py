@@ -10,7 +10,7 @@ from django.utils.functional import Promise
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from brokers.adapters.types import MEASURES
+from brokers.domain.types import MEASURES
 
 Kind = Literal["cluster", "node", "queue", "console"]
 """The values of ``monitoring.models.SubjectKind``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.embedded.http_api.prometheus.site import SITE_METRICS
 from brokers.models import Cluster
 

@@ -13,7 +13,7 @@ from collections.abc import Collection as AbcCollection
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from brokers.adapters.types import CONSOLE_VHOST
+from brokers.domain.types import CONSOLE_VHOST
 from monitoring import heartbeats
 from monitoring.models.series import Block, Collection, LatestValues, Series
 from monitoring.timeseries import latest as latest_codec
@@ -35,7 +35,7 @@ class LatestMetrics(NamedTuple):
     at: float
     values: dict[str, dict[str, float]]
     affected: Mapping[str, Mapping[str, str]] = {}
-    """See ``brokers.adapters.health.AffectedObjects``."""
+    """See ``brokers.domain.health.AffectedObjects``."""
 
 
 class TierRange(NamedTuple):

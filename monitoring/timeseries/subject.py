@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.text.naming import escape_for_storage, unescape_stored
 
 _SEPARATOR: Final = ": "

@@ -8,8 +8,8 @@ from django.shortcuts import render
 from django.views import View
 
 from brokers.framework.live.watcher import get_state
+from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 
 
 class AllClustersView(PermissionRequiredMixin, View):

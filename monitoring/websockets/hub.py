@@ -23,8 +23,8 @@ from brokers.framework.live.locale import Locale
 from brokers.framework.live.page import Page, Renderer
 from brokers.framework.live.state import Delta
 from brokers.framework.live.watcher import get_watcher
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Event, Masking, Operation
-from brokers.permissions.permission_scope import Scope
 from monitoring.models import Alert, Delivery, Notification
 
 logger = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse, reverse_lazy
 
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.reauthentication import StepUpRequest
-from brokers.permissions.authorization import MANAGE
 from mqconsole.accounts import reauthentication
 
 HIDDEN_MODELS: Final = (

@@ -10,8 +10,8 @@ from django.http import HttpRequest
 from django.urls import URLPattern, URLResolver
 from django.utils.deprecation import MiddlewareMixin
 
+from brokers.framework.permissions.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
 from brokers.framework.ui.base import ClusterView
-from brokers.permissions.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
 
 Route = TypeVar("Route", URLPattern, URLResolver)
 

@@ -23,7 +23,7 @@ from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
-from brokers.db.encrypted_fields import decrypt, encrypt, is_encrypted
+from brokers.framework.db.encrypted_fields import decrypt, encrypt, is_encrypted
 from mqconsole.accounts import reauthentication, throttle
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User

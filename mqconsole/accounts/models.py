@@ -18,9 +18,9 @@ from django.utils.crypto import salted_hmac
 from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
-from brokers.db.encrypted_fields import EncryptedJSONField
+from brokers.framework.db.encrypted_fields import EncryptedJSONField
+from brokers.framework.permissions.authorization import MANAGE, OPERATE, READ, Principal
 from brokers.models import Cluster
-from brokers.permissions.authorization import MANAGE, OPERATE, READ, Principal
 from brokers.signals import action_performed
 from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS
 

@@ -21,7 +21,7 @@ from django.db.models import Q, QuerySet
 from django.utils import timezone
 
 from brokers.adapters.embedded import logins
-from brokers.db.encrypted_fields import DecryptionError
+from brokers.framework.db.encrypted_fields import DecryptionError
 from mqconsole.accounts import broker_users
 from mqconsole.accounts.models import ProviderGrant, User
 

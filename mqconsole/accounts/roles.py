@@ -16,7 +16,7 @@ from django.apps import AppConfig
 from django.apps import apps as installed
 from django.db.models import Q, QuerySet
 
-from brokers.permissions.authorization import EXPORT, OPERATE, READ, UNMASK, VIEW
+from brokers.framework.permissions.authorization import EXPORT, OPERATE, READ, UNMASK, VIEW
 
 if TYPE_CHECKING:
     from django.contrib.auth.models import Permission

@@ -11,8 +11,8 @@ from django.contrib.sessions.models import Session
 from django.db.models import Q
 from django.utils import timezone
 
-from brokers.db.batches import delete_in_batches
 from brokers.features.retention.operations import retention_period
+from brokers.framework.db.batches import delete_in_batches
 from mqconsole.accounts import revalidation
 from mqconsole.accounts.models import ApiToken, FailedAttempt, KnownNetwork, User
 from mqconsole.accounts.throttle import FAILURE_WINDOW, TRUST_PERIOD

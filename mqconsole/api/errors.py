@@ -13,8 +13,8 @@ from ninja.errors import HttpError, ValidationError
 from ninja.parser import Parser
 from pydantic import Field
 
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
-from brokers.permissions.authorization import AccessDenied
+from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
+from brokers.framework.permissions.authorization import AccessDenied
 from mqconsole.accounts.throttle import MINUTE_S
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, ResponseSchema
 

@@ -17,8 +17,8 @@ from django.views.decorators.gzip import gzip_page
 
 from brokers.embedded.http_api.console.headers import OTHER_PROXY_HEADERS
 from brokers.embedded.http_api.prometheus.exposition import Exposition
+from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from monitoring.prometheus import endpoints
 from mqconsole.accounts.client_ip import client_address, parse_networks
 from mqconsole.accounts.models import ApiToken

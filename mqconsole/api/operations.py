@@ -10,7 +10,7 @@ from django.http import Http404
 from ninja import Header, Query, Router, Status
 from pydantic import BaseModel, Field, create_model, model_validator
 
-from brokers.adapters.errors import RequestRejected
+from brokers.domain.errors import RequestRejected
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations import (
     OPERATION_TYPES,

@@ -13,13 +13,13 @@ from pydantic import BaseModel, Field
 from brokers.adapters.control.standby import LaggingQueue, OtherSite
 from brokers.adapters.listing import search_matcher
 from brokers.adapters.statistics import total
-from brokers.adapters.types import DiscardReason, Queue, ResourceOwner, Restriction, SiteRole
+from brokers.domain.types import DiscardReason, Queue, ResourceOwner, Restriction, SiteRole
 from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.locations import store_warning
 from brokers.features.standby.status import status_as_json
+from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from monitoring.diagnosis.causes import Cause
 from monitoring.diagnosis.report import Report
 from monitoring.diagnosis.sources import diagnose_queue, list_consumers

@@ -23,7 +23,7 @@ from django.db.backends.sqlite3.base import DatabaseWrapper as SQLite
 from django.utils import timezone
 
 from brokers.models import Operation
-from brokers.trace_context import request_id
+from brokers.system.trace_context import request_id
 from mqconsole.audit.context import Actor, current_actor
 from mqconsole.audit.models import Event, Head
 from mqconsole.telemetry.logs import escape_field

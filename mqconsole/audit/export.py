@@ -10,7 +10,7 @@ from typing import Final
 from django.db.models import Q, QuerySet
 from django.utils.dateparse import parse_datetime
 
-from brokers.db.text_search import search_filter
+from brokers.framework.db.text_search import search_filter
 from brokers.text import csv_export
 from mqconsole.audit.models import Event
 

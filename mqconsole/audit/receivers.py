@@ -12,7 +12,7 @@ from django.contrib.auth.signals import user_logged_in, user_logged_out
 from django.db.models.signals import m2m_changed, post_delete, post_init, post_save
 from django.http import HttpRequest
 
-from brokers.db.encrypted_fields import mask_secrets
+from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.models import Cluster, MaskingRule, Operation, RoleLimit
 from brokers.signals import action_performed, operation_state_changed
 from mqconsole.accounts.client_ip import client_address

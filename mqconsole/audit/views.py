@@ -13,10 +13,10 @@ from django.utils.translation import gettext as _
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
-from brokers.permissions.authorization import MANAGE
 from mqconsole.audit import chain, export, labels
 from mqconsole.audit.chain import OPERATION_STATE_PREFIX
 from mqconsole.audit.models import Event

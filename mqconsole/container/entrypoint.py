@@ -9,12 +9,12 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from brokers.directories import create_directory
 from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.embedded.engine.node.resource_limits import available_memory
 from brokers.embedded.engine.secret_files import SECRET_VARIABLES
-from brokers.environment import Environment, env
+from brokers.system.directories import create_directory
+from brokers.system.environment import Environment, env
 from mqconsole import paths
 from mqconsole.container import process, users, volume
 

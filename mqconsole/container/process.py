@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import env
+from brokers.system.environment import env
 from mqconsole import paths
 from mqconsole.container import users
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from brokers.directories import create_directory
+from brokers.system.directories import create_directory
 
 VOLUME: Final = Path("/var/lib/rabbitmq")
 DEFAULT_HOME: Final = VOLUME / "mqconsole"

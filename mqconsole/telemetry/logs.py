@@ -7,8 +7,8 @@ from pathlib import Path
 
 from brokers.embedded.engine import json_log
 from brokers.embedded.engine.safe_log import escape_field as escape_field
-from brokers.environment import env
-from brokers.trace_context import operation_id, request_id
+from brokers.system.environment import env
+from brokers.system.trace_context import operation_id, request_id
 
 
 def process_name() -> str:

@@ -17,7 +17,7 @@ from opentelemetry.trace import SpanKind, Status, StatusCode
 
 from brokers.adapters import VERSION
 from brokers.framework.operations.worker import TASK_NAME
-from brokers.trace_context import AttributeValue, Span
+from brokers.system.trace_context import AttributeValue, Span
 from mqconsole.telemetry.logs import process_name
 
 UNTRACED_PATH_PREFIXES: Final = ("/healthz", "/readyz", "/metrics", "/static/")

@@ -10,7 +10,7 @@ from typing import Final
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
-from brokers.trace_context import Span, request_id
+from brokers.system.trace_context import Span, request_id
 from mqconsole.telemetry import tracing
 
 HEADER: Final = "X-Request-ID"

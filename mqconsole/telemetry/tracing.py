@@ -15,8 +15,8 @@ from celery.signals import before_task_publish, task_postrun, task_prerun
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest
 
-from brokers import trace_context
-from brokers.trace_context import Span, request_id
+from brokers.system import trace_context
+from brokers.system.trace_context import Span, request_id
 
 if TYPE_CHECKING:
     from mqconsole.telemetry.otel import OtelTracer

@@ -12,8 +12,8 @@ from django.utils.functional import SimpleLazyObject
 
 from brokers.adapters.embedded.logins import RemoteGuestCheck
 from brokers.framework.live.locale import time_zone_from_cookies
+from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from mqconsole.ui import preferences
 
 _remote_guest = RemoteGuestCheck()

@@ -6,7 +6,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 from django.shortcuts import render
 from django.template.loader import get_template
 
-from brokers.trace_context import request_id
+from brokers.system.trace_context import request_id
 
 
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:

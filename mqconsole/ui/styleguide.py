@@ -13,9 +13,9 @@ from django.utils import timezone
 from django.views import View
 
 from brokers.framework.live.table import TablePage
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui import client_snippets
 from brokers.models import Cluster
-from brokers.permissions.authorization import MANAGE
 
 
 class StyleguideView(PermissionRequiredMixin, View):

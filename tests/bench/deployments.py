@@ -18,7 +18,7 @@ from typing import Any, Final
 import httpx
 
 from brokers.embedded.engine.control import api
-from brokers.environment import env
+from brokers.system.environment import env
 from tests.bench import open_console
 from tests.bench.builds import BuildCluster
 from tests.bench.load import MeasurementError

@@ -17,9 +17,9 @@ from django.urls import reverse
 from playwright.sync_api import Browser, BrowserContext, Page, ViewportSize, expect
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import NotFound
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.cluster.harness import Cluster

@@ -14,10 +14,10 @@ import django
 def main() -> None:
     django.setup()
     from brokers.adapters.embedded.cluster import EmbeddedCluster
-    from brokers.adapters.errors import ClusterError
+    from brokers.archiver.writer import Archiver, ArchiveSettings
     from brokers.backup_storage.archive.store import ArchiveStore
     from brokers.backup_storage.keys import Keys
-    from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
+    from brokers.domain.errors import ClusterError
 
     home, store, name = sys.argv[1:]
     archiver = Archiver(EmbeddedCluster(Path(home)), name, "local", Keys.load(), ArchiveStore(store))

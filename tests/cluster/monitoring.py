@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.contrib.auth.models import Group
 from django.test import Client
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts import evaluation

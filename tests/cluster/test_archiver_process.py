@@ -61,7 +61,7 @@ def archiver_pids(home: Path) -> list[int]:
     pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # The process has exited.
-            if f"embedded.archiver\0{home}\0".encode() in path.read_bytes():
+            if f"brokers.archiver\0{home}\0".encode() in path.read_bytes():
                 pids.append(int(path.parent.name))
     return pids
 
@@ -112,7 +112,7 @@ def start_archiver(settings: Any) -> Iterator[StartArchiver]:
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(home: Path | None = None, **variables: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "brokers.embedded.archiver", str(home or settings.MQ_HOME)]
+        command = [sys.executable, "-m", "brokers.archiver", str(home or settings.MQ_HOME)]
         environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "", **variables}
         processes.append(
             subprocess.Popen(command, cwd=PROJECT_ROOT, env=environment, preexec_fn=terminate_with_parent())

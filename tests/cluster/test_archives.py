@@ -18,14 +18,14 @@ from django.conf import settings
 from django.core.management import call_command
 from django.utils import timezone
 
+from brokers.archiver import writer
+from brokers.archiver.writer import Archiver
 from brokers.backup_storage.archive.manifest import ArchiveHead
 from brokers.backup_storage.archive.recovery import ArchiveReader as ArchivedLogs
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader as Reader
 from brokers.backup_storage.store import Store
-from brokers.embedded.archiver import writer
-from brokers.embedded.archiver.writer import Archiver
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
 from brokers.features.backups import schedule
 from brokers.features.backups.archive.runner import enable

@@ -22,7 +22,7 @@ from celery import Celery
 
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import auth

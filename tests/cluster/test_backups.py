@@ -20,8 +20,8 @@ from django.core.management import call_command
 
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.scratch import scratch_cluster
-from brokers.adapters.errors import TemporarilyUnavailable
 from brokers.backup_storage import parts
+from brokers.domain.errors import TemporarilyUnavailable
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.amqp.constants import PROTOCOL_HEADER
 from brokers.embedded.engine.core.amqp.frames import method_frame

@@ -6,9 +6,9 @@ import pika
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Connection, Consumer
 from brokers.adapters.listing import Query
+from brokers.domain.errors import NotFound
 from tests.cluster.clients import channel_on, connect, wait_until_closed
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S

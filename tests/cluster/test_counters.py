@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.types import Node
+from brokers.domain.types import Node
 from brokers.embedded.http_api.prometheus.nodes import EXTRA_METRICS, NODE_FAMILIES, queue_type_metrics
 from brokers.embedded.http_api.prometheus.queues import QUEUE_FAMILIES
 from monitoring.prometheus.queues import EXTRA_METRICS as OUR_QUEUES

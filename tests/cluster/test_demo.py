@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
+from brokers.domain.errors import NotFound
 from brokers.features.access.operations import find_vhost
 from brokers.features.demo import operations as demo_operations
 from brokers.features.demo import shop, traffic

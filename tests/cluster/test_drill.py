@@ -14,7 +14,7 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.embedded.processes import node_name, signal_node
-from brokers.adapters.errors import RequestRejected
+from brokers.domain.errors import RequestRejected
 from brokers.features.drills import stages
 from brokers.features.drills.operations import Drill
 from brokers.features.drills.probes import Probes

@@ -6,11 +6,11 @@ import pika
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import Query
-from brokers.adapters.types import CONSOLE_VHOST
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import CONSOLE_VHOST
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 

@@ -6,7 +6,7 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.topology import PolicyRow
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
 

@@ -12,10 +12,10 @@ from pika.exceptions import NackError
 
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, topic_of
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.adapters.listing import Query
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.mqtt.topics import get_replicated_queue
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import ClusterUnavailable
+from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.engine.control.log_rows import LogQuery, NodeLog
 from brokers.embedded.engine.processes import running_nodes
 from tests.cluster.machines import Machines, require_namespaces

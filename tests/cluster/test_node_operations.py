@@ -15,7 +15,7 @@ import pytest
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.domain.errors import NotFound, RequestRejected
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.background import start_in_background, stop_in_background

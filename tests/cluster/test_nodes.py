@@ -9,7 +9,7 @@ import pika
 import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound, RequestRejected
+from brokers.domain.errors import NotFound, RequestRejected
 from brokers.embedded.engine.control.api import TransferLeadership
 from brokers.embedded.engine.control.protocol import CONFLICT, NOT_FOUND, ControlError
 from tests.cluster.clients import channel_on, connect, count, wait_until_closed

@@ -15,9 +15,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.features.dead_letters.operations import Discard, Redrive, RedriveParameters, resolve_selection
 from brokers.features.messages.operations.replay import ReplayOperation

@@ -12,7 +12,7 @@ import pytest
 
 from brokers import models
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine import __version__, config
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import ClusterConfig

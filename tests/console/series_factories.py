@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 
-from brokers.adapters.types import Node, Queue
-from brokers.db import leases
+from brokers.domain.types import Node, Queue
+from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring.models import LatestValues
 from monitoring.timeseries.collector import lease

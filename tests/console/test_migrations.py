@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.db.migration_history import PRE_RELEASE_MIGRATION
+from brokers.framework.db.migration_history import PRE_RELEASE_MIGRATION
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.extended

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.rabbitmq.commands import Commands
+from brokers.domain.errors import RequestRejected
 from tests.bench.rabbitmq import REFERENCE
 from tests.containers import images
 from tests.containers.podman import Podman

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import pytest
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.rabbitmq.commands import Commands
+from brokers.domain.errors import ClusterError
 from tests.bench.rabbitmq import REFERENCE
 from tests.cluster.test_tls import Authority
 from tests.containers.compose import require_tool

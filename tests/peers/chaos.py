@@ -22,9 +22,9 @@ import pika
 import pytest
 
 from brokers import adapters
-from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
+from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.features.moves import shovels
 from brokers.features.moves.planning import MOVE_PREFIX
 from brokers.framework.operations import OPERATION_TYPES, runner, worker

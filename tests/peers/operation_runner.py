@@ -10,9 +10,9 @@ from typing import Any, Final
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.interfaces.topology import Arguments, Binding, Exchange, ResourceKind
+from brokers.domain.errors import RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation

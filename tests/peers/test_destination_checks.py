@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq.management import Management
-from brokers.adapters.types import Queue
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Queue
 from brokers.features.moves.planning import planned_queue
 from brokers.framework.operations import OPERATION_TYPES, conservation, runner, worker
 from brokers.framework.operations.risks import types_of

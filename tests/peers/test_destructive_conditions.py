@@ -13,11 +13,11 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from brokers.adapters.definition_items import Item
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
+from brokers.domain.definition_items import Item
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.federation_risks import imported_federation_risks

@@ -12,12 +12,12 @@ from pathlib import Path
 import pika
 import pytest
 
-from brokers.adapters.definition_items import definitions_of
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.definition_items import definitions_of
 from brokers.features.migration import links
 from brokers.features.migration.definitions import absent_items
 from tests.bench.rabbitmq import RabbitCluster

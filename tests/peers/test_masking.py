@@ -25,12 +25,12 @@ from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelect
 from brokers.adapters.interfaces.messages import body_of
 from brokers.adapters.interfaces.retained import OutcomeFilter
 from brokers.adapters.interfaces.tails import TailSource
-from brokers.bodies.masking import MASK
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, MaskingRule, Operation
-from brokers.permissions.authorization import VIEW
+from brokers.text.bodies.masking import MASK
 from mqconsole.accounts.models import ApiToken, User
 from tests.peers import test_message_content
 from tests.peers.operation_runner import Trial

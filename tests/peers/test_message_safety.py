@@ -16,12 +16,12 @@ from django.test import Client
 
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
+from brokers.domain.errors import ClusterUnavailable
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.messages.operations import export, replay
 from brokers.framework.operations import OPERATION_TYPES, destinations, runner, worker

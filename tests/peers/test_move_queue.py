@@ -17,11 +17,11 @@ import pytest
 from django.utils import timezone
 
 from brokers.adapters.embedded.shovels import EmbeddedShovels
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.domain.errors import RequestRejected
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost
 from brokers.features.moves.planning import MOVE_PREFIX

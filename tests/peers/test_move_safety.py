@@ -15,11 +15,11 @@ import pytest
 from paho.mqtt.client import Client as MqttClient
 from paho.mqtt.enums import CallbackAPIVersion
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.domain.errors import NotFound
 from brokers.features.moves import shovels
 from brokers.features.moves.operations import to_quorum
 from brokers.framework.operations import OPERATION_TYPES, runner, worker

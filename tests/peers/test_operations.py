@@ -24,11 +24,11 @@ from pika.exceptions import (
 )
 
 from brokers import adapters
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.topology import ExchangeRow, PolicyRow
-from brokers.adapters.types import Queue
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Queue
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups.archive.runner import enable

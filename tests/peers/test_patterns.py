@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from random import Random
 
-from brokers.patterns.regex import MATCH_NOTHING, compile_stored
+from brokers.text.patterns.regex import MATCH_NOTHING, compile_stored
 from tests.bench.rabbitmq import REFERENCE
 from tests.peers.clients import require_rabbitmq
 from tests.timeouts import WAIT_TIMEOUT_S

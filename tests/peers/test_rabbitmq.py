@@ -12,10 +12,10 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ConnectionClosedByBroker
 
 from brokers import adapters
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import ClusterUpdate, Queue
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import ClusterUpdate, Queue
 from tests.bench.rabbitmq import RabbitCluster
 from tests.timeouts import until
 

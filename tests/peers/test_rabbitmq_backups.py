@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
+from brokers.domain.errors import NotFound
 from brokers.features.backups import schedule
 from brokers.features.backups.operations.restore import Restore
 from brokers.framework.operations import runner, worker

@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import END_POSITION, BatchResult, MessageSelector, RedriveTarget
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import UnackedMessage
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import QueueKey
 from tests.peers.clients import DEAD_LETTER_COUNT, FailingClients
 
 

@@ -18,11 +18,11 @@ from paho.mqtt.enums import CallbackAPIVersion
 from rstream import Consumer as StreamConsumer
 
 from brokers import adapters
-from brokers.adapters.errors import ClusterUnavailable
-from brokers.adapters.health import Partition
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.management import Management
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.health import Partition
 from brokers.framework.live import watcher
 from brokers.models import Cluster
 from mqconsole.accounts.models import User

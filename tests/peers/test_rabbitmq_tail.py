@@ -7,11 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.adapters.interfaces.topology import Binding, Exchange, ExchangeRow, ResourceKind
 from brokers.adapters.rabbitmq import tails
+from brokers.domain.errors import RequestRejected
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

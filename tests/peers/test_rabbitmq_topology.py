@@ -6,10 +6,10 @@ from uuid import uuid4
 
 import pytest
 
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
+from brokers.domain.errors import NotFound, RequestRejected
 
 
 @pytest.fixture

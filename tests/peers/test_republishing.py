@@ -14,10 +14,10 @@ import pika
 import pytest
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.rabbitmq import retained
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
+from brokers.domain.errors import NotFound
 from brokers.features.backups import schedule
 from brokers.features.backups.operations import restore_alterations
 from brokers.features.dead_letters import operations as dead_letter_operations

@@ -16,13 +16,13 @@ import pytest
 import rstream
 from django.core.management import CommandError, call_command
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.interfaces.retained import OutcomeFilter
 from brokers.adapters.rabbitmq import cluster as rabbitmq_cluster
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE
-from brokers.adapters.stream_gaps import Gap, count_messages
-from brokers.adapters.types import Queue
+from brokers.domain.errors import RequestRejected
+from brokers.domain.stream_gaps import Gap, count_messages
+from brokers.domain.types import Queue
 from brokers.features.backups import schedule
 from brokers.features.backups.operations.restore import Restore
 from brokers.features.backups.operations.verify import VerifyBackup

@@ -13,9 +13,9 @@ import pika
 import pytest
 from django.utils import timezone
 
-from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.features.moves.operations.to_quorum import ConvertToQuorum, QueueConversion
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job

@@ -11,8 +11,8 @@ import pytest
 from pika.exceptions import ConnectionClosedByBroker
 
 from brokers import adapters
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.rabbitmq.management import Management
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.models import Cluster
 from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release

@@ -13,10 +13,12 @@ from mqconsole.paths import SOURCE_ROOT
 
 # The patterns are relative to the repository, and "*" also matches "/".
 ENGINE: Final = (
-    *("brokers/embedded/engine/*", "brokers/environment/*", "brokers/patterns/*"),
-    *("brokers/allocator.py", "brokers/content_encoding.py", "brokers/directories.py", "brokers/hardware.py"),
+    "brokers/embedded/engine/*",
+    "brokers/system/*",
+    "brokers/text/patterns/*",
+    "brokers/text/content_encoding.py",
 )
-BROKER: Final = (*ENGINE, "brokers/embedded/*")
+BROKER: Final = (*ENGINE, "brokers/embedded/*", "brokers/archiver/*")
 PRODUCT: Final = ("brokers/*", "monitoring/*", "mqconsole/*", "templates/*", "manage.py")
 PAGES: Final = (*PRODUCT, "static/*", "assets/*", "locale/*")
 DOCUMENTATION: Final = ("*.md", "docs/*", "mkdocs.yml")

@@ -70,13 +70,13 @@ RENAMED: Final[dict[str, str]] = {}
 
 PACKAGES: Final = (
     "brokers/backup_storage",
-    "brokers/embedded/archiver",
+    "brokers/archiver",
     "brokers/embedded/engine",
     "brokers/embedded/supervisor",
 )
 
 JSON_BUILDERS: Final = {
-    "backup_storage.archive.base_snapshots": ("BaseSnapshotWriter",),
+    "archiver.base_snapshots": ("BaseSnapshotWriter",),
     "backup_storage.signing": ("sign_document",),
     "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
     "core.queue.state": ("QueueState.dump",),

@@ -15,7 +15,7 @@ THREAD_COUNT: Final = 6
 BUFFER_BYTES: Final = 3 << 20
 PROGRAM: Final = f"""
 import re, threading
-from brokers.allocator import limit_retained_memory
+from brokers.system.allocator import limit_retained_memory
 
 def read_resident_bytes():
     return int(re.search(r"RssAnon:\\s+(\\d+)", open("/proc/self/status").read())[1]) << 10

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import VARIABLES
+from brokers.system.environment import VARIABLES
 
 ROOT: Final = Path(__file__).parents[2]
 DEPLOY: Final = ROOT / "deploy"

@@ -74,7 +74,7 @@ def test_troubleshooting_quotes_real_messages() -> None:
     first_cells = " ".join(re.findall(r"^\| (.+?) \|", page, re.MULTILINE))
     messages = re.findall(r"`(?:\d{3} [A-Z_]+ - )?(.+?)`", first_cells)
     files = (ROOT / "mqconsole" / "cli.py", *(ROOT / "brokers" / "embedded").rglob("*.py"))
-    files += (ROOT / "brokers" / "environment" / "variable.py",)
+    files += (ROOT / "brokers" / "system" / "environment" / "variable.py",)
     source = "".join(file.read_text(encoding="utf-8") for file in files)
     source = re.sub(r'"\n +f?"', "", source)  # Join the parts of long strings.
     source = re.sub(r"\{[^{}\n]+\}|%(\(\w+\))?[.\d]*[dsr]", "<>", source)

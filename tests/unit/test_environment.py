@@ -13,15 +13,15 @@ from brokers.embedded.engine.core.amqp import constants as amqp
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK, ResourceLimits
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
-from brokers.environment import VARIABLES, ConfigError, Environment, env
-from brokers.environment.variable import MailServer
+from brokers.system.environment import VARIABLES, ConfigError, Environment, env
+from brokers.system.environment.variable import MailServer
 from mqconsole import paths, reference
 
 SOURCES: Final = [
     path
     for package in ("brokers", "monitoring", "mqconsole")
     for path in (paths.SOURCE_ROOT / package).rglob("*.py")
-    if path.parent != paths.SOURCE_ROOT / "brokers" / "environment"
+    if path.parent != paths.SOURCE_ROOT / "brokers" / "system" / "environment"
 ]
 DIRECT_READ: Final = re.compile(
     r"""(?:\.get|getenv)\(\s*f?"MQ_ | \[f?"MQ_\w+"\](?!\ =\ ) | "MQ_\w+"\ (?:not\ )?in\ os\.environ

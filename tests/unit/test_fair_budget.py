@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from brokers.network.fair_budget import BudgetExceeded, FairBudget, FairSemaphore
+from brokers.system.network.fair_budget import BudgetExceeded, FairBudget, FairSemaphore
 
 
 def test_owner_gets_half_of_what_the_others_leave() -> None:

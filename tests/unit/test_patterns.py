@@ -14,8 +14,8 @@ from random import Random
 
 import pytest
 
-from brokers.patterns import wildcards
-from brokers.patterns.regex import MAX_PATTERN_BYTES, PatternError, Regex, compile_stored
+from brokers.text.patterns import wildcards
+from brokers.text.patterns.regex import MAX_PATTERN_BYTES, PatternError, Regex, compile_stored
 from tests.unit.engine.step_counter import count_instructions
 
 MAX_INSTRUCTIONS_PER_STEP = 60

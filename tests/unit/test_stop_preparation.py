@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control.client import CallTimeoutError, ControlClient
 from brokers.embedded.engine.control.protocol import UNAVAILABLE

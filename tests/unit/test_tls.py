@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from brokers.tls import CIPHERS, create_client_context
+from brokers.system.tls import CIPHERS, create_client_context
 
 
 def test_all_suites_have_forward_secrecy_and_authenticated_encryption() -> None:

@@ -85,9 +85,9 @@ def wait_for_snapshots(sites: tuple[Cluster, ...]) -> None:
 
 def write_data(root: Path) -> Manifest:
     """Create both sites in ``root``, and return the manifest. Django must use the primary's data directory."""
+    from brokers.archiver.writer import Archiver
     from brokers.backup_storage.archive.store import ArchiveStore, Fence
     from brokers.backup_storage.keys import Keys
-    from brokers.embedded.archiver.writer import Archiver
     from brokers.models import Archive
     from tests.archives import SETTINGS
 

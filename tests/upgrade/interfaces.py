@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from brokers.embedded.ctl.commands import COMMANDS_BY_TOOL
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.http_api.resources import ROUTES
-from brokers.environment import VARIABLES
+from brokers.system.environment import VARIABLES
 from monitoring.timeseries.metric import METRICS
 from mqconsole import reference
 from mqconsole.api.schema import openapi_schema

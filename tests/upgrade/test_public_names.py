@@ -10,7 +10,7 @@ from django.db import connection
 
 from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from brokers.environment import VARIABLES
+from brokers.system.environment import VARIABLES
 from tests.upgrade.interfaces import list_public_names
 from tests.upgrade.releases import list_final_releases, list_releases, parse_version
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from brokers.adapters.errors import RequestRejected
+from brokers.domain.errors import RequestRejected
 from brokers.text.translatable import gettext as _
 
 CONVERTED_TYPE: Final = "amqp-1.0"

@@ -1,6 +1,6 @@
 """A small blocking AMQP 0-9-1 client: one connection with one channel, for one thread.
 
-The peer is untrusted. ``brokers.network.safe_http`` decides which addresses are allowed. Frame sizes, body
+The peer is untrusted. ``brokers.system.network.safe_http`` decides which addresses are allowed. Frame sizes, body
 sizes and message counts are checked before memory is allocated, and every wait has a deadline, however slowly
 data arrives. A protocol violation closes the connection immediately, and non-AMQP responses are never shown
 to users.
@@ -19,7 +19,7 @@ from typing import Final, Literal, NoReturn, TypeVar
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.amqp.frames import FrameSocket, MessageTooLarge, MethodWithContent, ProtocolViolation
-from brokers.adapters.errors import (
+from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
     NotFound,
@@ -36,7 +36,7 @@ from brokers.embedded.engine.core.amqp.properties import (
     encode_header,
     property_offset,
 )
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 

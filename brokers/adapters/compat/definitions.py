@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from brokers.adapters.compat.releases import MIRRORING_REMOVED_SINCE
-from brokers.adapters.definition_items import Omission, missing_password, unsupported_setting
+from brokers.domain.definition_items import Omission, missing_password, unsupported_setting
 from brokers.embedded.engine.control.definitions import (
     OPERATOR_POLICY,
     SECTIONS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol, TypedDict
 
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
+from brokers.domain.content import DELAYED, SourceKey
 from brokers.embedded.engine.control.api import Command, Result, StoreKind
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.gate_rows import MessageGroup as MessageGroup
 from brokers.embedded.engine.control.gate_rows import MessageGroups

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from brokers.adapters.control.calls import ControlCalls
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import (
     Administration,
     PermissionRow,
@@ -15,6 +14,7 @@ from brokers.adapters.interfaces.administration import (
     VHost,
 )
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control import api
 from brokers.text.translatable import gettext as _
 

@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.clients import (
     Publishers,
 )
 from brokers.adapters.listing import ALL, Listing, Query
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 from brokers.text.translatable import gettext as _
 

@@ -30,15 +30,6 @@ from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.embedded.tails import EmbeddedTail
 from brokers.adapters.embedded.texts import translatable
 from brokers.adapters.embedded.topology import EmbeddedTopology
-from brokers.adapters.errors import (
-    ClusterError,
-    ClusterUnavailable,
-    NotFound,
-    OutcomeUnknown,
-    RequestRejected,
-    TemporarilyUnavailable,
-)
-from brokers.adapters.health import LINK_CHECKS, Health
 from brokers.adapters.installation import Installation, is_loopback
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
@@ -50,7 +41,16 @@ from brokers.adapters.interfaces.nodes import Nodes
 from brokers.adapters.interfaces.retained import Retained
 from brokers.adapters.interfaces.tails import Tail, TailSource
 from brokers.adapters.interfaces.topology import Topology
-from brokers.adapters.types import (
+from brokers.domain.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    NotFound,
+    OutcomeUnknown,
+    RequestRejected,
+    TemporarilyUnavailable,
+)
+from brokers.domain.health import LINK_CHECKS, Health
+from brokers.domain.types import (
     CONSOLE_VHOST,
     Capability,
     ClusterUpdate,

@@ -8,19 +8,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from brokers.adapters.control.calls import Call, ControlCalls, queue_params
-from brokers.adapters.definition_items import Item, Omission, items_of, missing_password, unsupported_setting
-from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
-from brokers.adapters.interfaces.content import (
+from brokers.adapters.interfaces.content import Content
+from brokers.domain.content import (
     DELAYED,
     BatchPosition,
     Chunk,
-    Content,
     Definitions,
     DelayedExchange,
     OpenedQueue,
     PositionRanges,
     SourceKey,
 )
+from brokers.domain.definition_items import Item, Omission, items_of, missing_password, unsupported_setting
+from brokers.domain.errors import ClusterError, TemporarilyUnavailable
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import OPERATOR_POLICY, SECTIONS, VHOST_FIELDS, VHOST_LIMITS
 from brokers.embedded.engine.control.rabbitmq_sessions import convert_sessions

@@ -10,7 +10,6 @@ from django.utils.translation import override
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.texts import translatable
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.dead_letters import (
     WHOLE_MESSAGE_BYTES,
     BatchResult,
@@ -22,7 +21,8 @@ from brokers.adapters.interfaces.dead_letters import (
     RedriveTarget,
     SelectionSize,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.text_codes import with_code
 

@@ -7,8 +7,6 @@ from collections.abc import Iterator, Mapping
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.dead_letters import message_page, select
-from brokers.adapters.errors import TemporarilyUnavailable
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
@@ -17,7 +15,9 @@ from brokers.adapters.interfaces.messages import (
     Messages,
     PublishResult,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import DELAYED, SourceKey
+from brokers.domain.errors import TemporarilyUnavailable
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 
 

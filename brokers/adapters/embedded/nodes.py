@@ -7,8 +7,6 @@ from typing import Final
 
 from brokers.adapters.control.calls import Call, ControlCalls, queue_params
 from brokers.adapters.embedded.processes import find_node_process, signal_node
-from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
@@ -21,7 +19,9 @@ from brokers.adapters.interfaces.nodes import (
     QueueDamage,
     SalvageResult,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.log_files import log_dir, read_node_log

@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 from typing import Final, Literal
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.nodes import Process
-from brokers.adapters.types import Fault
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Fault
 from brokers.embedded.engine.processes import node_name, running_nodes
 from brokers.text.translatable import gettext as _
 

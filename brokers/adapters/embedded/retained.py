@@ -21,7 +21,7 @@ from brokers.adapters.interfaces.retained import (
     TimelineBucket,
 )
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 
 ReplayCommand = TypeVar("ReplayCommand", bound=api.ReplayRequest[Any])

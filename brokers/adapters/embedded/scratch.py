@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.errors import ClusterError, ClusterUnavailable, RequestRejected
 from brokers.embedded.engine import rabbitmq_conf
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from brokers.adapters.control.calls import ControlCalls
-from brokers.adapters.errors import RequestRejected
-from brokers.adapters.health import (
+from brokers.adapters.interfaces.shovels import LinkKey, Shovels
+from brokers.domain.errors import RequestRejected
+from brokers.domain.health import (
     LINK_CHECKS,
     NOT_RUNNING,
     Endpoint,
@@ -19,7 +20,6 @@ from brokers.adapters.health import (
     find_missing_upstreams,
     sort_links,
 )
-from brokers.adapters.interfaces.shovels import LinkKey, Shovels
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow
 from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE_FORMAT, parse_link

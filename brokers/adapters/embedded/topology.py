@@ -17,7 +17,7 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Listing, Query
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from brokers.adapters.listing import ALL, Listing, Query
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer

@@ -1,7 +1,7 @@
 """The ``Cluster`` interface, through which the console accesses every type of broker cluster.
 
 Views and operations depend only on this interface. An adapter converts its broker's responses to the
-dataclasses in ``adapters.types``, and lists the console features that it lacks in ``unsupported_capabilities``.
+dataclasses in ``domain.types``, and lists the console features that it lacks in ``unsupported_capabilities``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Seque
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
-from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.health import Health
-from brokers.adapters.types import (
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.health import Health
+from brokers.domain.types import (
     Capability,
     ClusterUpdate,
     ConnectionTest,

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
-from brokers.adapters.interfaces.content import SourceKey
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_rows import Bucket as Bucket
 from brokers.embedded.engine.control.message_rows import DeadLetterGroup as DeadLetterGroup
 from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary, Message

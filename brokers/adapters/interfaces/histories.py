@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.adapters.interfaces.topology import Binding
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 
 HISTORY_STREAM_PREFIX: Final = "mqconsole-history-"
 """A history stream's name is this prefix followed by the queue's name."""

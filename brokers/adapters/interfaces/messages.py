@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessagePage, MessageSelector
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.celery_tasks import CeleryTask as CeleryTask
 from brokers.embedded.engine.control.celery_tasks import parse_task as parse_task
 from brokers.embedded.engine.control.error_headers import Failure as Failure

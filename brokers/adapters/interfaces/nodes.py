@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.content import SourceKey
-from brokers.adapters.types import Capability, QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Capability, QueueKey
 from brokers.embedded.engine.control.damage_rows import LostRecord as LostRecord
 from brokers.embedded.engine.control.damage_rows import QueueDamage as QueueDamage
 from brokers.embedded.engine.control.damage_rows import SalvageResult as SalvageResult

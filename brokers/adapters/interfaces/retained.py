@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.republishing import MessageSummary
-from brokers.adapters.stream_gaps import Gap
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.stream_gaps import Gap
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_outcomes import OUTCOMES as OUTCOMES
 from brokers.embedded.engine.control.message_rows import Message, Replay, TimelineBucket
 from brokers.embedded.engine.control.message_rows import Receiver as Receiver

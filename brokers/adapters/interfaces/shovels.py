@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
-from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.content import Definitions
+from brokers.domain.content import Definitions
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links import shovel_messages
 from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
 from brokers.embedded.engine.core.links.uri import AmqpUri, redact_uris

@@ -9,7 +9,7 @@ from brokers.adapters.listing import ALL, Listing, Query
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import QueueBehavior as QueueBehavior
 from brokers.adapters.queue_behavior import behavior_of
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.control.definition_rows import DeadLetterRoute as DeadLetterRoute
 from brokers.embedded.engine.control.definition_rows import (
     EffectiveSettings,

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import (
     Administration,
     PermissionRow,
@@ -17,6 +16,7 @@ from brokers.adapters.interfaces.administration import (
 )
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.domain.errors import NotFound
 
 
 class RabbitMQAdministration(Administration):

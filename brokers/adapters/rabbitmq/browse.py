@@ -14,7 +14,6 @@ from typing import Final, Literal
 
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.interfaces.topology import Overflow
 from brokers.adapters.queue_behavior import lowest_limit
@@ -23,6 +22,7 @@ from brokers.adapters.rabbitmq.policies import declared_queue, parse_policies
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import STREAM_PEEK_UNSUPPORTED
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.embedded.engine.core.queue.settings import DEFAULT_DELIVERY_LIMIT
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts

@@ -15,7 +15,6 @@ from typing import Final
 
 from brokers.adapters.compat.releases import LATIN_1_HEADERS_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.clients import (
     Channel,
     Client,
@@ -31,7 +30,8 @@ from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_res
 from brokers.adapters.rabbitmq.protocols import AMQP_1_0, is_channelless, protocol_of
 from brokers.adapters.rabbitmq.rows import message_rate, rate
 from brokers.adapters.statistics import total
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.text.translatable import gettext as _
 
 MAX_REASON_BYTES: Final = 200

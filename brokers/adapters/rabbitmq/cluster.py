@@ -20,8 +20,6 @@ from brokers.adapters.amqp import client as amqp_client
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE, REPLICA_API_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
-from brokers.adapters.health import Health
 from brokers.adapters.installation import Installation
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
@@ -79,7 +77,10 @@ from brokers.adapters.rabbitmq.unsupported import (
     unsupported_for_release,
 )
 from brokers.adapters.republishing import ClientPublisher
-from brokers.adapters.types import (
+from brokers.adapters.unknown import UnknownCluster
+from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.health import Health
+from brokers.domain.types import (
     Capability,
     ClusterUpdate,
     ConnectionTest,
@@ -89,7 +90,6 @@ from brokers.adapters.types import (
     Queue,
     QueueKey,
 )
-from brokers.adapters.unknown import UnknownCluster
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
+from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.text.translatable import gettext as _
 
 TRANSPORTS: Final = ("local", "ssh", "kubectl", "docker")

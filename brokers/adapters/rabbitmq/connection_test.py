@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response, not_rabbitmq_error
-from brokers.adapters.types import ConnectionTest
-from brokers.network import safe_http
+from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.types import ConnectionTest
+from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 

@@ -9,8 +9,8 @@ from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
+from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.text.translatable import gettext as _
 
 MAX_READ_MESSAGES: Final = 50_000

@@ -23,22 +23,18 @@ from brokers.adapters.compat.definitions import (
     with_omitted_fields,
 )
 from brokers.adapters.compat.releases import parse_release
-from brokers.adapters.definition_items import (
-    Item,
-    Omission,
-    Row,
-    definitions_of,
-    is_own_cluster_id,
-    is_own_export,
-)
-from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
-from brokers.adapters.interfaces.content import (
+from brokers.adapters.interfaces.content import Content
+from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
+from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.stream import Stream, offset_after
+from brokers.adapters.republishing import ClientPublisher
+from brokers.domain.content import (
     MAX_POSITION,
     MAX_STATISTICS_AGE_S,
     BatchPosition,
     Chunk,
-    Content,
     Definitions,
     DelayedExchange,
     OpenedQueue,
@@ -46,14 +42,18 @@ from brokers.adapters.interfaces.content import (
     SourceKey,
     TimeIndex,
 )
-from brokers.adapters.interfaces.shovels import LinkKey
-from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories, is_history
-from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.stream import Stream, offset_after
-from brokers.adapters.republishing import ClientPublisher
-from brokers.adapters.stream_gaps import Gap, merge
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.definition_items import (
+    Item,
+    Omission,
+    Row,
+    definitions_of,
+    is_own_cluster_id,
+    is_own_export,
+)
+from brokers.domain.entries import BlockReader, MessageBlock
+from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.stream_gaps import Gap, merge
+from brokers.domain.types import Queue, Replica
 from brokers.embedded.engine.control.definitions import (
     GLOBAL_PARAMETERS,
     OPERATOR_POLICY,

@@ -11,9 +11,9 @@ from threading import local
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, NotFound
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
+from brokers.domain.types import Queue, QueueKey
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 
 MAX_URLS: Final = 16

@@ -10,8 +10,13 @@ from typing import Any, Final, NamedTuple
 
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import Row
-from brokers.adapters.errors import ClusterError, NotFound
-from brokers.adapters.health import (
+from brokers.adapters.interfaces.shovels import Component, LinkKey
+from brokers.adapters.rabbitmq.link_pauses import LinkPauses
+from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.adapters.rabbitmq.redaction import redact_error
+from brokers.adapters.rabbitmq.rows import applications
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.health import (
     NOT_RUNNING,
     UNKNOWN,
     Check,
@@ -24,11 +29,6 @@ from brokers.adapters.health import (
     find_missing_upstreams,
     sort_links,
 )
-from brokers.adapters.interfaces.shovels import Component, LinkKey
-from brokers.adapters.rabbitmq.link_pauses import LinkPauses
-from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
-from brokers.adapters.rabbitmq.redaction import redact_error
-from brokers.adapters.rabbitmq.rows import applications
 from brokers.embedded.engine.core.links.uri import redact_uris
 from brokers.text.translatable import gettext as _
 

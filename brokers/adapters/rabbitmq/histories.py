@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from brokers.adapters.compat.rows import as_table
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces import shovels
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX as HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
@@ -15,7 +14,8 @@ from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model, unpredictable_exchange_type
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS, RabbitMQTopology
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Queue, QueueKey
 from brokers.text.translatable import gettext as _
 
 MAX_QUEUE_NAME_BYTES: Final = 255

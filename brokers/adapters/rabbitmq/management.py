@@ -1,6 +1,6 @@
 """The client for RabbitMQ's management API.
 
-The server is untrusted. ``brokers.network.safe_http`` decides which addresses are allowed, responses are
+The server is untrusted. ``brokers.system.network.safe_http`` decides which addresses are allowed, responses are
 limited in time and size, and a response that is not RabbitMQ's is never shown to users.
 """
 
@@ -15,8 +15,8 @@ from copy import copy
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
-from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
-from brokers.network import safe_http
+from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
+from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 

@@ -13,8 +13,6 @@ from typing import Any, ClassVar, Final
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
     DelayedSummary,
@@ -26,7 +24,9 @@ from brokers.adapters.interfaces.messages import (
 from brokers.adapters.rabbitmq.browse import check_browsable
 from brokers.adapters.rabbitmq.management import HandlerCrashed, Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.text.translatable import gettext as _
 
 MAX_PEEK_DEPTH: Final = 500

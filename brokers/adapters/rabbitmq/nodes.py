@@ -7,13 +7,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from brokers.adapters.errors import (
-    ClusterError,
-    ClusterUnavailable,
-    NotFound,
-    RequestRejected,
-    TemporarilyUnavailable,
-)
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import (
     Balance,
@@ -32,7 +25,14 @@ from brokers.adapters.rabbitmq.unsupported import (
     UNSUPPORTED_REASONS,
     unsupported_for_release,
 )
-from brokers.adapters.types import ClusterUpdate, Node, Queue, QueueKey
+from brokers.domain.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    NotFound,
+    RequestRejected,
+    TemporarilyUnavailable,
+)
+from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 

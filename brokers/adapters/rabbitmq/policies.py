@@ -18,7 +18,7 @@ from brokers.adapters.queue_behavior import (
     strictest_behavior,
 )
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.engine.core.metadata.policies import merge_definitions
 from brokers.embedded.engine.core.metadata.setting_sources import Origin, explain_settings, rank_candidates
 

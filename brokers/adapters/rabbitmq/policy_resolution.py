@@ -15,9 +15,9 @@ from brokers.adapters.compat.releases import NEWEST_TESTED_RELEASE
 from brokers.adapters.compat.rows import Row, as_table
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import Definition, PolicyMatcher
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.embedded.engine.core.metadata.policies import apply_to_kinds
-from brokers.patterns.regex import MATCH_NOTHING, compile_stored
+from brokers.text.patterns.regex import MATCH_NOTHING, compile_stored
 
 _RELEASE_DEPENDENT_KEYS: Final[Mapping[str, frozenset[str]]] = {
     "classic": IN_MEMORY_KEYS | {"queue-leader-locator", "target-group-size"}

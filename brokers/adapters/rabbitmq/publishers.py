@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.clients import Publisher, Publishers
 from brokers.adapters.listing import Listing, Query, paginate_rows
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.rows import message_rate
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.text.translatable import gettext as _
 

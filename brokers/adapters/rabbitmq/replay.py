@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterError, NotFound, RequestRejected
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget
 from brokers.adapters.rabbitmq.stream import Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import Alteration, ClientPublisher, describe_stop, properties_of
-from brokers.adapters.stream_gaps import Gap, count_messages
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterError, NotFound, RequestRejected
+from brokers.domain.stream_gaps import Gap, count_messages
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.republishing import REPLAYED_FROM
 from brokers.embedded.engine.core.amqp.routes import split_route

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.retained import (
     PREVIEW_BYTES,
     UNREPORTED_OUTCOME,
@@ -30,8 +29,9 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.replay import ActiveReplay, ReplayOptions
 from brokers.adapters.rabbitmq.stream import MAX_UNCONVERTIBLE_PER_PAGE, Stream, StreamMessage, offset_after
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, ClientPublisher, MessageSummary, properties_of
-from brokers.adapters.stream_gaps import Gap, clip, describe_gaps, merge
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.stream_gaps import Gap, clip, describe_gaps, merge
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.history_filter import HistoryFilter
 from brokers.embedded.engine.control.message_codec import message_to_json
 from brokers.embedded.engine.core.amqp.routes import split_route

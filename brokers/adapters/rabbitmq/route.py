@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import DeadLetterRoute, ReachedQueue, RoutingResult
 from brokers.adapters.rabbitmq.model import unpredictable_exchange_type
+from brokers.domain.errors import NotFound, RequestRejected
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.policies import policy_definition
 from brokers.embedded.engine.core.metadata.vhost import VHost

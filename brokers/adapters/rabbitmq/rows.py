@@ -16,7 +16,7 @@ from typing import Final
 from brokers.adapters.compat.releases import STREAM_RESTART_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
 from brokers.adapters.rabbitmq.protocols import NO_UNCOUNTED_CLIENTS, UncountedClients
-from brokers.adapters.types import DiscardReason, Node, Queue, Replica
+from brokers.domain.types import DiscardReason, Node, Queue, Replica
 from brokers.embedded.engine.control.rows import NodeState, QueueState
 
 QUEUE_COLUMNS: Final = (

@@ -8,7 +8,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from brokers.adapters.rabbitmq.commands import Commands
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 
 
 class InvalidSettings(ValueError):

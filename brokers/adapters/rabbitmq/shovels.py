@@ -9,12 +9,12 @@ from urllib.parse import unquote
 
 from brokers.adapters.compat.releases import LOCAL_SHOVELS_SINCE, parse_release
 from brokers.adapters.compat.rows import Row
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, LinkKey, Shovels
 from brokers.adapters.rabbitmq.link_pauses import LinkPauses
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.domain.errors import NotFound, RequestRejected
 from brokers.embedded.engine.core.links.uri import list_uris
 from brokers.text.translatable import gettext as _
 

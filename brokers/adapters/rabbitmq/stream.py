@@ -19,9 +19,9 @@ from typing import Final, NamedTuple, Self
 
 from brokers.adapters.amqp.amqp10 import is_converted
 from brokers.adapters.amqp.client import REPLY_TIMEOUT_S, AmqpClient, DeliveredMessage
-from brokers.adapters.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.stream_index import OffsetSpec, StreamIndex
-from brokers.adapters.stream_gaps import Gap
+from brokers.domain.errors import ClusterUnavailable, RequestRejected, TemporarilyUnavailable
+from brokers.domain.stream_gaps import Gap
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties
 from brokers.embedded.engine.core.amqp.routes import join_route
 from brokers.embedded.engine.core.amqp.table import Timestamp

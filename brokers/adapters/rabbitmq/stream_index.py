@@ -17,9 +17,9 @@ from enum import IntEnum
 from typing import Any, Final, Literal, NamedTuple, NoReturn
 from urllib.parse import urlsplit
 
-from brokers.adapters.errors import ClusterUnavailable
+from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.engine.core.amqp.table import Timestamp
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

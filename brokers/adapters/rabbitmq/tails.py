@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.tails import Tail, TailBatch, TailSource
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
+from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.embedded.engine.control.tail_rows import build_batch
 from brokers.embedded.engine.core.amqp import methods
 from brokers.embedded.engine.core.amqp.routes import join_route

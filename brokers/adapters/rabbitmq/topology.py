@@ -12,7 +12,6 @@ from uuid import uuid4
 from brokers.adapters.compat.definitions import EMBEDDED_ONLY_KEYS
 from brokers.adapters.compat.releases import parse_release
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
@@ -40,7 +39,8 @@ from brokers.adapters.rabbitmq.policies import (
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
 from brokers.adapters.rabbitmq.route import route
 from brokers.adapters.rabbitmq.rows import message_rate, rate
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.core.messages.table_values import canonical_json
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.core.metadata.vhost import VHost

@@ -11,7 +11,7 @@ from brokers.adapters.compat.releases import (
     STREAM_RESTART_SINCE,
     parse_release,
 )
-from brokers.adapters.types import Capability
+from brokers.domain.types import Capability
 from brokers.text.translatable import gettext_noop as _
 
 TRANSFER_UNSUPPORTED: Final = _(

@@ -9,12 +9,12 @@ from typing import Final
 
 import zstandard
 
-from brokers.adapters.entries import Entry, decode_entries
 from brokers.backup_storage.archive.manifest import Frame, Round
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError, StoreUnavailable
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import decompress
+from brokers.domain.entries import Entry, decode_entries
 
 COMPRESSION_LEVEL: Final = 3
 MAX_MERGED_CHUNK_BYTES: Final = 32 << 20

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.backup_storage.archive.manifest import ArchivedLogStart, BaseSnapshot, Round
 from brokers.backup_storage.manifest import File
+from brokers.domain.content import DELAYED, SourceKey
 
 
 @dataclass(slots=True)

@@ -9,10 +9,10 @@ from array import array
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from brokers.adapters.entries import Entry, EntryMessages, MessageBlock, QueueState, export_pause
 from brokers.backup_storage.archive.base_snapshots import BaseSnapshotReader
 from brokers.backup_storage.archive.manifest import Frame
 from brokers.backup_storage.errors import BackupError
+from brokers.domain.entries import Entry, EntryMessages, MessageBlock, QueueState, export_pause
 
 FrameReader = Callable[[str, Frame], Iterator[Entry]]
 """Reads one compressed batch of log entries (a frame) from the file with the given path."""

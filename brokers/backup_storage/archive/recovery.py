@@ -13,16 +13,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from struct import error as StructError
 
-from brokers.adapters.entries import (
-    KIND_DATA,
-    KIND_NOOP,
-    MOVE,
-    PUBLISH_KINDS,
-    Entry,
-    QueueState,
-    extend_checksum,
-)
-from brokers.adapters.interfaces.content import Definitions
 from brokers.backup_storage.archive.base_snapshots import BaseSnapshotReader
 from brokers.backup_storage.archive.chunks import read_frame
 from brokers.backup_storage.archive.coverage import Gap, Key
@@ -42,6 +32,16 @@ from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError, StoreFailed
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import get_file
+from brokers.domain.content import Definitions
+from brokers.domain.entries import (
+    KIND_DATA,
+    KIND_NOOP,
+    MOVE,
+    PUBLISH_KINDS,
+    Entry,
+    QueueState,
+    extend_checksum,
+)
 from brokers.text.translatable import gettext as _
 
 

@@ -17,7 +17,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.store import PARTIAL_SUFFIX, Store, storage_error, sync_folder
-from brokers.directories import create_directory
+from brokers.system.directories import create_directory
 from brokers.text.translatable import gettext as _
 
 HEAD_FILE: Final = "head.json"

@@ -29,7 +29,7 @@ from brokers.embedded.engine.control.join_secret import derive_key, read_key
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.hosts import is_same_host
 from brokers.embedded.http_api.node_names import NodeNames
-from brokers.environment import env
+from brokers.system.environment import env
 
 Row = dict[str, Any]
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from brokers.directories import create_directory, sync_directory
+from brokers.system.directories import create_directory, sync_directory
 
 
 def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:

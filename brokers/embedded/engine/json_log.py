@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from brokers.embedded.engine.safe_log import LineFormatter, escape, shorten, shorten_traceback
-from brokers.environment import env
+from brokers.system.environment import env
 
 _STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 

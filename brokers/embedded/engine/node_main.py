@@ -17,7 +17,6 @@ from typing import Any
 
 import uvloop
 
-from brokers.allocator import use_one_arena
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.files import raise_open_file_limit
@@ -26,7 +25,8 @@ from brokers.embedded.engine.node.heap import RECLAIM_INTERVAL_S, HeapReclaimer
 from brokers.embedded.engine.node_process import Node
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.errors import StorageError
-from brokers.environment import env
+from brokers.system.allocator import use_one_arena
+from brokers.system.environment import env
 
 _log = logging.getLogger("brokers.embedded.engine.node")
 

@@ -31,7 +31,7 @@ from brokers.embedded.engine.node.mqtt.sessions import MqttSessions
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import TICK_S, Scheduler
 from brokers.embedded.engine.standby.roles import SiteApi
-from brokers.environment import env
+from brokers.system.environment import env
 
 SHUTDOWN_TIMEOUT_S = 3.0
 """Maximum time that a shutdown waits for leadership transfers and pending acknowledgements."""

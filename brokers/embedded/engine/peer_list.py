@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.hosts import MAX_PORT, canonical_host, host_and_port, is_ip_address
-from brokers.environment import MAX_NODES, Environment
+from brokers.system.environment import MAX_NODES, Environment
 
 FORMATION_STATUS_FILE: Final = "formation-status"
 """In the cluster directory of a machine that has not joined yet: the reason why it waits."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import VARIABLES, ConfigError
+from brokers.system.environment import VARIABLES, ConfigError
 
 SECRET_VARIABLES: Final = tuple(
     name for name, variable in VARIABLES.items() if variable.is_secret and "_TLS_" not in name

@@ -25,7 +25,7 @@ from brokers.embedded.http_api.console.proxy import ConsoleProxy
 from brokers.embedded.http_api.console.upstream import ConsoleAddress
 from brokers.embedded.http_api.server.process import HttpServer
 from brokers.embedded.http_api.server.settings import Settings
-from brokers.environment import env
+from brokers.system.environment import env
 
 NICE_INCREMENT: Final = 5
 """The process's nice value, so that consensus and AMQP clients take precedence over listings and scrapes."""

@@ -38,8 +38,8 @@ from brokers.embedded.http_api.messages import (
     count_json_values,
 )
 from brokers.embedded.http_api.routing import Route
-from brokers.environment import DEFAULT_MAX_BODY_BYTES
-from brokers.network.fair_budget import BudgetExceeded
+from brokers.system.environment import DEFAULT_MAX_BODY_BYTES
+from brokers.system.network.fair_budget import BudgetExceeded
 
 BODY_COPIES: Final = 4
 """The number of copies of a request body in memory: as bytes, text, parsed strings and a control call."""

@@ -15,8 +15,8 @@ from starlette.types import Scope, Send
 
 from brokers.embedded.http_api.console.proxy import CONNECTION
 from brokers.embedded.http_api.gateway import RequestAbandoned
-from brokers.environment import DEFAULT_MAX_BODY_BYTES
-from brokers.network.fair_budget import FairBudget, FairSemaphore
+from brokers.system.environment import DEFAULT_MAX_BODY_BYTES
+from brokers.system.network.fair_budget import FairBudget, FairSemaphore
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from brokers.embedded.engine.control.client import NodeUnreachable
 from brokers.embedded.engine.control.protocol import ControlError, timed_out, unavailable
 from brokers.embedded.engine.control.rows import Row
-from brokers.network.change_stream import Follower, update_records
+from brokers.system.network.change_stream import Follower, update_records
 
 IDLE_TIMEOUT_S: Final = 300.0
 """The cache stops following the node after this time without a request."""

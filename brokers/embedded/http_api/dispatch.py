@@ -15,7 +15,7 @@ from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.routing import Route, find_routes, split_path
-from brokers.environment import env
+from brokers.system.environment import env
 
 _CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
 _METHOD_ORDER: Final = ("HEAD", "GET", "PUT", "POST", "DELETE")

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from brokers.embedded.http_api.errors import ApiError, bad_request
 from brokers.embedded.http_api.messages import Request, Response
-from brokers.patterns.regex import PatternError, Regex
+from brokers.text.patterns.regex import PatternError, Regex
 
 Document = Mapping[str, Any]
 _Columns = dict[str | None, "_Columns"]

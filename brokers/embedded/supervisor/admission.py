@@ -12,7 +12,7 @@ from brokers.embedded.engine.control.client import ControlClient, Endpoint
 from brokers.embedded.engine.control.protocol import JOIN_SECRET
 from brokers.embedded.supervisor.home import check_ports
 from brokers.embedded.supervisor.nodes import broker_ports
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 def check_node_ports(home: Path, node: NodeConfig) -> None:

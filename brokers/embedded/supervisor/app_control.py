@@ -48,7 +48,7 @@ from brokers.embedded.supervisor.applicant import Application, remove_applicant_
 from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread, member_from_config
 from brokers.embedded.supervisor.home import HomeError, Layout, set_data_aside
 from brokers.embedded.supervisor.supervisor import Supervisor
-from brokers.environment import env
+from brokers.system.environment import env
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0

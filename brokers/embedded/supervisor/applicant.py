@@ -35,7 +35,7 @@ from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.admission import check_node_ports, request_admission
 from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread
 from brokers.embedded.supervisor.home import HomeError
-from brokers.environment import env
+from brokers.system.environment import env
 
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0

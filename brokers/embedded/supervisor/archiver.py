@@ -35,7 +35,7 @@ async def supervise_archiver(supervisor: Supervisor, home: Path) -> AsyncIterato
 
 
 async def _follow_settings(supervisor: Supervisor, home: Path) -> None:
-    argv = python_command("-m", "brokers.embedded.archiver", str(home))
+    argv = python_command("-m", "brokers.archiver", str(home))
     spec = ProcessSpec(PROCESS_NAME, argv, {"DJANGO_SETTINGS_MODULE": None}, grace_period_s=GRACE_PERIOD_S)
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)

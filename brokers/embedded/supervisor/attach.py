@@ -12,7 +12,6 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from brokers.directories import create_directory
 from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
 from brokers.embedded.engine.config import (
     DEFAULT_AMQP_PORT,
@@ -30,7 +29,8 @@ from brokers.embedded.engine.credentials import Credential
 from brokers.embedded.engine.files import locked, write_atomically
 from brokers.embedded.engine.peer_list import configured_peers
 from brokers.embedded.engine.resolver import ResolutionError, resolve_blocking
-from brokers.environment import env
+from brokers.system.directories import create_directory
+from brokers.system.environment import env
 
 _log = logging.getLogger(__name__)
 

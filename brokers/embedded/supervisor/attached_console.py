@@ -21,7 +21,7 @@ from brokers.embedded.supervisor.health import CONSOLE_COMMAND
 from brokers.embedded.supervisor.home import HomeLock, Port, check_ports
 from brokers.embedded.supervisor.stack import TAKEOVER_POLL_INTERVAL_S
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor, run_together
-from brokers.environment import env
+from brokers.system.environment import env
 
 DATABASE_READY: Final = "the database accepts connections"
 """The output of ``ping_database`` if it could connect."""

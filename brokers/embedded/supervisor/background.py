@@ -11,7 +11,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from brokers.directories import create_directory
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
@@ -32,6 +31,7 @@ from brokers.embedded.supervisor.nodes import (
     has_quorum,
 )
 from brokers.embedded.supervisor.supervisor import StartFailed
+from brokers.system.directories import create_directory
 
 _POLL_INTERVAL_S: Final = 0.1
 

@@ -27,7 +27,7 @@ from brokers.embedded.engine.node.listeners.tls import TlsCertificates
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.http_api.server.settings import Settings
 from brokers.embedded.supervisor.formation import forms_from_peers
-from brokers.environment import VARIABLES, env
+from brokers.system.environment import VARIABLES, env
 
 MASK: Final = "********"
 _URL_SCHEME: Final = re.compile(r"[\w+.-]+://")

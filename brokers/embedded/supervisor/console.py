@@ -14,7 +14,7 @@ from brokers.embedded.supervisor.fork_server import ForkServer
 from brokers.embedded.supervisor.home import Port
 from brokers.embedded.supervisor.sign_in_hint import describe_sign_in
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
-from brokers.environment import env
+from brokers.system.environment import env
 
 WEB_STARTUP_TIMEOUT_S: Final = 60.0
 STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "collector"))

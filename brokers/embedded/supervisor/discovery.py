@@ -16,7 +16,7 @@ from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.protocol import DISCOVER_METHOD, UNAVAILABLE, ControlError
 from brokers.embedded.engine.core.formation import Answer, EmptyMachine, KnownNode, Member, UnresponsivePeer
 from brokers.embedded.engine.peer_list import Peer, PeerList, parse_peer
-from brokers.environment import MAX_NODES
+from brokers.system.environment import MAX_NODES
 
 _T = TypeVar("_T")
 

@@ -42,7 +42,7 @@ from brokers.embedded.supervisor.discovery import Discovery, member_from_config
 from brokers.embedded.supervisor.home import Layout, set_data_aside, terminate_orphaned_nodes
 from brokers.embedded.supervisor.host_change import check_host_change
 from brokers.embedded.supervisor.supervisor import StopRequested, Supervisor
-from brokers.environment import env
+from brokers.system.environment import env
 
 REVIEW_INTERVAL_S: Final = 2.0
 """The interval between membership checks. It exceeds the time for which a dead process appears connected."""

@@ -17,7 +17,7 @@ from brokers.embedded.engine.control.rows import Node, parse_row
 from brokers.embedded.engine.control.waits import SITE_HELD
 from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.home import HomeLock, LockHolder
-from brokers.environment import env
+from brokers.system.environment import env
 
 RESPONSE_TIMEOUT_S: Final = 4.0
 CONSOLE_COMMAND: Final = "console run"

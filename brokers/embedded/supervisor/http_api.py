@@ -14,7 +14,7 @@ from brokers.embedded.http_api.server.settings import IPV6_LOOPBACK, Listener, S
 from brokers.embedded.supervisor.child import WITHOUT_CONSOLE_SECRETS, Child, ProcessSpec, python_command
 from brokers.embedded.supervisor.home import AMQP_HOST_SETTINGS, HomeError, Port, check_ports
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
-from brokers.environment import env
+from brokers.system.environment import env
 
 STARTUP_TIMEOUT_S: Final = 60.0
 GRACE_PERIOD_S: Final = 5.0

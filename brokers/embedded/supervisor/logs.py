@@ -10,10 +10,10 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
-from brokers.directories import create_directory
 from brokers.embedded.engine import json_log
 from brokers.embedded.engine.log_files import MAX_ROTATED_FILES, SUPERVISOR_PREFIX
-from brokers.environment import env
+from brokers.system.directories import create_directory
+from brokers.system.environment import env
 
 MAX_FILE_BYTES: Final = 10_000_000
 TAIL_LINES: Final = 30

@@ -17,7 +17,7 @@ from brokers.embedded.supervisor.node_exits import ExitRecorder
 from brokers.embedded.supervisor.remote_guest import warn_about_remote_guest
 from brokers.embedded.supervisor.startup_log import format_startup_lines
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
-from brokers.environment import env
+from brokers.system.environment import env
 
 QUORUM_TIMEOUT_S: Final = 60.0
 """Time limit for electing a metadata leader. Reading a long log takes a while."""

@@ -9,7 +9,7 @@ from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor.supervisor import Supervisor
-from brokers.environment import env
+from brokers.system.environment import env
 
 WARNING: Final = (
     "warning: anyone who can reach this broker can log in as guest with the default password. Change the password "

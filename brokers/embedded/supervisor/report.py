@@ -33,7 +33,7 @@ from brokers.embedded.supervisor.config_check import check_configuration
 from brokers.embedded.supervisor.diagnosis import diagnose
 from brokers.embedded.supervisor.home import HomeLock
 from brokers.embedded.supervisor.redaction import format_log, redact
-from brokers.environment import VARIABLES, env
+from brokers.system.environment import VARIABLES, env
 
 MAX_PART_CHARS: Final = 100_000
 MAX_LOG_FILES: Final = 24

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import env
+from brokers.system.environment import env
 
 ADMIN_USERNAME: Final = "admin"
 

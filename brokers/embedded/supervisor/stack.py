@@ -33,7 +33,7 @@ from brokers.embedded.supervisor.home import (
 )
 from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor, run_together
-from brokers.environment import env
+from brokers.system.environment import env
 
 TAKEOVER_POLL_INTERVAL_S: Final = 10.0
 """Interval between checks whether another machine has taken over the console."""

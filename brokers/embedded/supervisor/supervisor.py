@@ -12,7 +12,7 @@ from typing import Any
 from brokers.embedded.engine.log_files import SUPERVISOR_PREFIX
 from brokers.embedded.supervisor.child import Child, ProcessSpec, describe_exit
 from brokers.embedded.supervisor.logs import LogFile
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 class StartFailed(Exception):

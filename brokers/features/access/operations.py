@@ -9,11 +9,11 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.statistics import total
-from brokers.adapters.types import MAX_BYTES, sum_stored_bytes
+from brokers.domain.errors import NotFound
+from brokers.domain.types import MAX_BYTES, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
 from brokers.framework.operations.base import (
     AccessOperation,

@@ -15,11 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Content, OpenedQueue, PositionRanges, SourceKey
-from brokers.adapters.types import DELETED_PREFIX, Queue, Replica
+from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.selection import BackupScope
+from brokers.domain.content import OpenedQueue, PositionRanges, SourceKey
+from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
+from brokers.domain.types import DELETED_PREFIX, Queue, Replica
 
 logger = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from brokers.backup_storage.manifest import ConsoleDatabase, Manifest
 from brokers.backup_storage.parts import TARGET_PART_BYTES, get_file, put_file
 from brokers.backup_storage.selection import Selection
 from brokers.backup_storage.store import Store
-from brokers.db.encrypted_fields import key_id
-from brokers.environment import env
+from brokers.framework.db.encrypted_fields import key_id
 from brokers.models import Cluster
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
 T = TypeVar("T")

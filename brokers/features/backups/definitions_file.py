@@ -8,12 +8,12 @@ from typing import Final
 
 from django.utils import timezone
 
-from brokers.adapters.definition_items import PRODUCT_NAME, SECTIONS, for_backup, is_own_export, is_section
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import DEFINITIONS_FILE, Manifest
 from brokers.backup_storage.parts import put_file
 from brokers.backup_storage.store import Store
+from brokers.domain.definition_items import PRODUCT_NAME, SECTIONS, for_backup, is_own_export, is_section
 from brokers.features.backups.discovery import import_backup
 from brokers.models import Backup, Cluster
 from brokers.text.translatable import gettext as _

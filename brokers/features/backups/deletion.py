@@ -6,9 +6,9 @@ import logging
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
+from brokers.domain.errors import ClusterError
 from brokers.features.backups.integrity import check_aborted_backups, check_backups, verify_newest
 from brokers.models import Backup, BackupSchedule, Operation, latest_plausible_time
 from brokers.text.translatable import gettext as _

@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from django.db import transaction
 from django.db.models import QuerySet
 
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import MANIFEST_FILE, Manifest, read_manifest
 from brokers.backup_storage.store import Store
+from brokers.domain.errors import ClusterError
 from brokers.models import Backup, BackupQueue, Cluster
 
 logger = logging.getLogger(__name__)

@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from brokers.adapters.entries import MessageBlock
-from brokers.adapters.interfaces.content import MAX_POSITION, BatchPosition, Content, SourceKey
+from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.manifest import SavedQueue
 from brokers.backup_storage.parts import batch_message_blocks, clip_blocks
 from brokers.backup_storage.reader import BackupReader
+from brokers.domain.content import MAX_POSITION, BatchPosition, SourceKey
+from brokers.domain.entries import MessageBlock
 
 MAX_BATCH_BYTES: Final = 1 << 20
 """Max size of one write to a queue. A single block of messages may exceed it."""

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from brokers.adapters.definition_items import Item, definitions_of, items_of
-from brokers.adapters.interfaces.content import DELAYED, Definitions, SourceKey
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
-from brokers.adapters.types import CONSOLE_VHOST
 from brokers.backup_storage.errors import BackupError
+from brokers.domain.content import DELAYED, Definitions, SourceKey
+from brokers.domain.definition_items import Item, definitions_of, items_of
+from brokers.domain.types import CONSOLE_VHOST
 from brokers.text.translatable import gettext
 
 QualifiedName = tuple[str, str]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from brokers.adapters.definition_items import Definitions, Item, Row, extract_policies, items_of
-from brokers.adapters.entries import EXPORTED_PAUSE_FIELD
 from brokers.adapters.policy_matching import PolicyMatcher
-from brokers.adapters.types import Queue, QueueKey
 from brokers.backup_storage.manifest import SavedQueue
+from brokers.domain.definition_items import Definitions, Item, Row, extract_policies, items_of
+from brokers.domain.entries import EXPORTED_PAUSE_FIELD
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.backups.renaming import Renaming
 
 

@@ -13,9 +13,9 @@ from django.conf import settings
 from django.db.models import Q, QuerySet
 from django.utils import timezone
 
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.selection import Selection
+from brokers.domain.errors import ClusterError
 from brokers.features.backups.deletion import prune
 from brokers.features.backups.integrity import check_backups
 from brokers.features.backups.operations.backup import BackUp

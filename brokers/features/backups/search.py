@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from brokers.adapters.entries import split_messages
 from brokers.adapters.exported_messages import to_exported
 from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.selection import Selection
+from brokers.domain.entries import split_messages
 
 
 def search_backup(

@@ -17,20 +17,9 @@ from typing import Any, Final
 from django.db import transaction
 from django.utils import timezone
 
-from brokers.adapters.definition_items import mask_definitions
-from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.errors import (
-    ClusterError,
-    ClusterUnavailable,
-    NotFound,
-    OutcomeUnknown,
-    RequestRejected,
-)
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import MAX_POSITION, MAX_STATISTICS_AGE_S, Chunk, Content, SourceKey
+from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.shovels import without_move_objects
-from brokers.adapters.stream_gaps import Gap, clip, count_messages, describe_gaps, merge
-from brokers.adapters.types import Queue
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import (
     DEFINITIONS_FILE,
@@ -45,6 +34,18 @@ from brokers.backup_storage.manifest import (
 from brokers.backup_storage.parts import TARGET_PART_BYTES, part_path, put_blocks, put_file
 from brokers.backup_storage.selection import BackupScope, Selection
 from brokers.backup_storage.store import Store
+from brokers.domain.content import MAX_POSITION, MAX_STATISTICS_AGE_S, Chunk, SourceKey
+from brokers.domain.definition_items import mask_definitions
+from brokers.domain.entries import BlockReader, MessageBlock
+from brokers.domain.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    NotFound,
+    OutcomeUnknown,
+    RequestRejected,
+)
+from brokers.domain.stream_gaps import Gap, clip, count_messages, describe_gaps, merge
+from brokers.domain.types import Queue
 from brokers.features.backups import console_database
 from brokers.features.backups.consistent_cut import take_consistent_cut
 from brokers.models import Backup, BackupQueue

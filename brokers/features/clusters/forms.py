@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy
 from brokers import adapters
 from brokers.adapters.rabbitmq import endpoints
 from brokers.adapters.rabbitmq.commands import Commands
-from brokers.db.encrypted_fields import mask_secrets
+from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.models import Cluster
 
 MAX_URLS_LENGTH: Final = 4000

@@ -11,17 +11,17 @@ from django.http import QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Channel, Client, Connection, Consumer
 from brokers.adapters.listing import Listing, Query
+from brokers.domain.errors import NotFound
 from brokers.features.connections.operations import CloseConnection
 from brokers.framework.live.page import Context, Part, PollingPage, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.labels import CONSUMER_STATUSES
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.permissions.authorization import VIEW
 
 _STATES: Final = {
     "running": gettext_lazy("running"),

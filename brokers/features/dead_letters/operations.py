@@ -13,7 +13,6 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.dead_letters import (
     END_POSITION,
@@ -27,6 +26,7 @@ from brokers.adapters.interfaces.dead_letters import (
     edited_properties,
 )
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
+from brokers.domain.errors import ClusterError, NotFound
 from brokers.framework.operations.base import (
     READS_QUEUES,
     RETRYABLE_ERRORS,
@@ -64,7 +64,7 @@ from brokers.framework.operations.parameters import (
 from brokers.framework.operations.risks import is_accepted, risks_of_alterations
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, join_texts, ngettext

@@ -15,7 +15,6 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.interfaces.dead_letters import (
     END_POSITION,
     DeadLetterQueue,
@@ -24,17 +23,8 @@ from brokers.adapters.interfaces.dead_letters import (
     MessageSelector,
 )
 from brokers.adapters.interfaces.messages import body_of
-from brokers.adapters.types import Queue, QueueKey
-from brokers.bodies.editable_body import (
-    MAX_TEXT_BYTES,
-    EditableBody,
-    check_compression,
-    decode_base64,
-    encode_text,
-    encoding_of,
-    normalize_newlines,
-)
-from brokers.bodies.json_text import InexactNumber, exact_float
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.dead_letters.operations import Discard, Redrive
 from brokers.features.messages.operations.export import Export
 from brokers.framework.live.page import PollingPage
@@ -42,6 +32,7 @@ from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView, QueueView
 from brokers.framework.ui.downloads import body_download
 from brokers.framework.ui.form_values import (
@@ -58,7 +49,16 @@ from brokers.framework.ui.message_display import (
     with_previews,
 )
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.permissions.authorization import VIEW
+from brokers.text.bodies.editable_body import (
+    MAX_TEXT_BYTES,
+    EditableBody,
+    check_compression,
+    decode_base64,
+    encode_text,
+    encoding_of,
+    normalize_newlines,
+)
+from brokers.text.bodies.json_text import InexactNumber, exact_float
 from brokers.text.naming import queue_name
 
 logger = logging.getLogger(__name__)

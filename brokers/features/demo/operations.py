@@ -13,11 +13,11 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from brokers import models
-from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import PolicyRow
-from brokers.adapters.types import Capability, DeliveryGate
 from brokers.backup_storage.store import Store
+from brokers.domain.errors import ClusterError, RequestRejected
+from brokers.domain.types import Capability, DeliveryGate
 from brokers.features.access.operations import find_vhost
 from brokers.features.backups import deletion
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.errors import ClusterError, TemporarilyUnavailable
+from brokers.domain.errors import ClusterError, TemporarilyUnavailable
 
 logger = logging.getLogger(__name__)
 

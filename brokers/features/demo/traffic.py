@@ -14,11 +14,11 @@ from django.db import DatabaseError, connection
 from django.utils import timezone
 
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.db import leases
+from brokers.domain.errors import NotFound
 from brokers.features.demo import shop
+from brokers.framework.db import leases
 from brokers.models import Demo
 
 logger = logging.getLogger(__name__)

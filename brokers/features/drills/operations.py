@@ -13,8 +13,8 @@ import msgspec
 
 from brokers import models
 from brokers.adapters import VERSION
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.errors import RequestRejected
 from brokers.features.drills import stages
 from brokers.features.drills.evidence import DrillParameters
 from brokers.features.drills.stages import InjectedFault, StageProgress

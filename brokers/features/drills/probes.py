@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 
 PROBE_INTERVAL_S: Final = 0.005
 """Pause between a confirm and the next probe."""

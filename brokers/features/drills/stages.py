@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Literal, TypeVar
 
-from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import ClusterUpdate, Node, Queue, QueueKey
+from brokers.domain.errors import ClusterError, RequestRejected
+from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
 from brokers.features.drills.probes import Probes
 from brokers.framework.operations.cluster_checks import (
     find_node,

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
-from brokers.adapters.health import Link, find_local_vhost
+from brokers.domain.health import Link, find_local_vhost
 from brokers.framework.live.graph import Edge, Graph, Vertex
 from brokers.framework.live.state import State
 from brokers.framework.ui.labels import STATUS_STYLES

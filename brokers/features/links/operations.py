@@ -12,7 +12,6 @@ from urllib.parse import quote
 from pydantic import Field, field_validator
 
 from brokers import models
-from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import (
     MOVE_PREFIX,
@@ -22,7 +21,8 @@ from brokers.adapters.interfaces.shovels import (
     invalid_uri_reason,
     without_credentials,
 )
-from brokers.adapters.types import Capability
+from brokers.domain.health import Health
+from brokers.domain.types import Capability
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     OperationType,
@@ -44,7 +44,7 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
 from brokers.framework.operations.risks import Risk
-from brokers.permissions.authorization import CLUSTER, Access
+from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _

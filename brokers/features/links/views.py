@@ -7,17 +7,17 @@ from typing import Any, ClassVar, Final
 from django.http import QueryDict
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.health import Health
 from brokers.adapters.interfaces.shovels import URI_KEYS, Component, LinkKey, without_credentials
+from brokers.domain.health import Health
 from brokers.features.links import operations
 from brokers.features.links.graph import links_with_statistics
 from brokers.features.topology.views.pages import parse_headers
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.form_values import definition_text
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.queue_dialogs import FormOperationView
-from brokers.permissions.authorization import VIEW
 
 MAX_ROWS: Final = 500
 """Max number of shovels, and of federation links, on the page. Links that are down are listed first."""

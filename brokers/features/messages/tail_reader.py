@@ -17,9 +17,9 @@ from django.template.loader import render_to_string
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.tails import LEASE_S, Tail, TailBatch, TailSource
+from brokers.domain.errors import ClusterError
 from brokers.framework.live.locale import Locale
 from brokers.framework.ui.message_display import message_details, with_previews
 

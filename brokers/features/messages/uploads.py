@@ -19,19 +19,19 @@ from typing import IO, Any, Final
 
 from django.conf import settings
 
-from brokers.adapters.entries import MessageBlock
 from brokers.adapters.exported_messages import MAX_MESSAGE_BYTES, encode_exported
-from brokers.adapters.types import QueueKey
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import DEFINITIONS_FILE, Manifest, SavedQueue
 from brokers.backup_storage.parts import part_path, put_blocks, put_file, split_into_parts
 from brokers.backup_storage.reader import BackupReader
 from brokers.backup_storage.store import Store
+from brokers.domain.entries import MessageBlock
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import WRITES_CLUSTER
 from brokers.framework.operations.routing_access import block_has_routing_headers
+from brokers.framework.permissions.authorization import Access, Resource
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import Access, Resource
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext as _
 

@@ -15,8 +15,6 @@ from django.conf import settings
 
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.compat.releases import DEFAULT_DELIVERY_LIMIT_SINCE, parse_release
-from brokers.adapters.definition_items import SESSION_QUEUE, compare, extract_policies
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.installation import (
     BUILD,
     MAX_QUEUES,
@@ -27,13 +25,15 @@ from brokers.adapters.installation import (
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
-from brokers.adapters.types import ClusterUpdate, Queue
-from brokers.environment import env
+from brokers.domain.definition_items import SESSION_QUEUE, compare, extract_policies
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.types import ClusterUpdate, Queue
 from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
 from brokers.features.migration.usage import list_clients
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
+from brokers.system.environment import env
 from brokers.text.formatting import number, rate, size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _

@@ -9,11 +9,11 @@ from math import inf
 from typing import Any, Final
 
 from brokers import models
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow, ResourceKind
-from brokers.adapters.types import Queue
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import Queue
 from brokers.features.migration.direction import (
     OPPOSITE,
     QueueHistory,

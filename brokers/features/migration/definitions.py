@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from brokers.adapters.definition_items import (
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.content import Content
+from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX
+from brokers.domain.definition_items import (
     Definitions,
     Item,
     compare,
@@ -14,13 +18,9 @@ from brokers.adapters.definition_items import (
     match_session,
     without_link_resources,
 )
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Content
-from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX
-from brokers.environment import env
 from brokers.features.backups.operations.restore_definitions import ACCESS_SECTIONS, INCONCLUSIVE_FIELDS
 from brokers.framework.operations.cluster_checks import format_if_any
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
 CONSOLE_PREFIXES: Final = (MOVE_PREFIX, HISTORY_STREAM_PREFIX)

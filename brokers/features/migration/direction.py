@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from brokers.adapters.interfaces.topology import QueueBehavior
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 
 Side = Literal["old", "new"]
 OPPOSITE: Final[Mapping[Side, Side]] = {"old": "new", "new": "old"}

@@ -16,9 +16,6 @@ from functools import cached_property
 from typing import Final
 
 from brokers.adapters.amqp.client import connect
-from brokers.adapters.definition_items import Item, items_of
-from brokers.adapters.errors import ClusterError, NotFound
-from brokers.adapters.health import Health, Link
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
 from brokers.adapters.link_definitions import (
@@ -30,6 +27,9 @@ from brokers.adapters.link_definitions import (
     name_queue,
     parse_link,
 )
+from brokers.domain.definition_items import Item, items_of
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.health import Health, Link
 from brokers.features.migration.definitions import returning_items
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_if_any, format_names

@@ -16,12 +16,12 @@ from functools import cached_property, partial
 from hashlib import sha256
 from typing import Final
 
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, QueueBehavior, ResourceKind
 from brokers.adapters.listing import ALL, all_rows
-from brokers.adapters.types import INTERNAL_PURPOSE, Queue
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
 from brokers.features.migration.direction import OPPOSITE, Side
 from brokers.features.migration.usage import is_drained_by_migration, is_private

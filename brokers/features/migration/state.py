@@ -8,7 +8,7 @@ from typing import Final, Literal, NamedTuple
 from django.db import transaction
 
 from brokers import models
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.models import Operation
 from brokers.text.translatable import gettext as _

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from brokers.adapters.definition_items import SESSION_QUEUE
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
-from brokers.adapters.types import INTERNAL_PURPOSE, Queue
+from brokers.domain.definition_items import SESSION_QUEUE
+from brokers.domain.types import INTERNAL_PURPOSE, Queue
 
 _LINK_CONNECTION: Final = re.compile(
     r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from brokers.adapters.definition_items import format_items
-from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.definition_items import format_items
+from brokers.domain.health import Health
 from brokers.features.migration.bridge import count_delayed_messages
 from brokers.features.migration.definitions import CONSOLE_PREFIXES, missing_definitions, warn_of_conflicts
 from brokers.features.migration.links import describe_link_problems, name_side, warn_of_static_shovels

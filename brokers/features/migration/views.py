@@ -13,9 +13,9 @@ from brokers.features.migration.state import MigrationState
 from brokers.features.migration.usage import read_usage
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Cluster
-from brokers.permissions.authorization import MANAGE
 
 
 class MigrationPage(PollingPage):

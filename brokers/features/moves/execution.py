@@ -9,11 +9,11 @@ from functools import cache, partial
 from itertools import takewhile
 from typing import Any, Final
 
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
-from brokers.adapters.types import Queue
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import Queue
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients, has_exchange

@@ -13,12 +13,12 @@ from pydantic import Field
 
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage, describe_unconvertible
 from brokers.adapters.amqp.client import AmqpClient
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import QueueBehavior
 from brokers.adapters.republishing import ClientPublisher, properties_of
-from brokers.adapters.types import Queue
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import Queue
 from brokers.features.moves.planning import clients_reaching
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import Internal, TransferParameters

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Self
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Clients, Connection, Consumer
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, client_name
@@ -19,7 +18,8 @@ from brokers.adapters.interfaces.topology import (
     Topology,
 )
 from brokers.adapters.listing import ALL, Query
-from brokers.adapters.types import MAX_BYTES, Queue, sum_stored_bytes
+from brokers.domain.errors import NotFound
+from brokers.domain.types import MAX_BYTES, Queue, sum_stored_bytes
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.text.formatting import duration, size
 from brokers.text.naming import queue_name

@@ -16,14 +16,14 @@ from django.utils.crypto import salted_hmac
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import SESSION_QUEUE
-from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, Exchange, ResourceKind
 from brokers.adapters.listing import ALL
-from brokers.adapters.types import Queue
+from brokers.domain.definition_items import SESSION_QUEUE
+from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import Queue
 from brokers.features.moves.inspection import InspectedParameters
 from brokers.features.moves.planning import QueueClients, move_refusal
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Step

@@ -10,10 +10,10 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.control.mqtt import REPLICATED_QUEUES, RETAINED_QUEUE, topic_of
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import NotFound
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, NonNegativeInt, VHostParameters

@@ -15,20 +15,20 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.control.mqtt import RETAINED_QUEUE, MqttSession, topic_of
-from brokers.adapters.errors import ClusterError, NotFound, RequestRejected
 from brokers.adapters.listing import Listing, Query
+from brokers.domain.errors import ClusterError, NotFound, RequestRejected
 from brokers.features.mqtt.operations import DeleteRetained, DeleteSession, session_queues
 from brokers.framework.live.page import Context, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
 from brokers.framework.live.watcher import get_state
 from brokers.framework.message_audit import record_message_access
+from brokers.framework.permissions.authorization import OPERATE, READ, VIEW, Requirement, Resource
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters, parse_position
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.framework.ui.message_display import MAX_LISTED_BODY_BYTES, MESSAGES_PER_PAGE, with_previews
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.permissions.authorization import OPERATE, READ, VIEW, Requirement, Resource
 
 
 def _session_requirements(permission: str, vhost: str) -> list[Requirement]:

@@ -13,14 +13,14 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404, redirect
 from django.utils.translation import gettext as _
 
-from brokers.adapters.errors import ClusterError
-from brokers.adapters.types import QueueKey
-from brokers.db.text_search import search_filter
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import QueueKey
 from brokers.features.dead_letters.operations import Redrive, dead_lettered_again_in, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, STEPS
 from brokers.features.moves.operations.move import MoveVHost, progress_table_rows
+from brokers.framework.db.text_search import search_filter
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
 from brokers.framework.operations import (
@@ -34,6 +34,7 @@ from brokers.framework.operations import (
 )
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.filters import filter_lines
+from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download, streaming_download
 from brokers.framework.ui.form_values import (
@@ -45,7 +46,6 @@ from brokers.framework.ui.form_values import (
 from brokers.framework.ui.labels import status_labels
 from brokers.framework.ui.operation_dialog import MAX_RATE_PER_S
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import OPERATE, AccessDenied
 from brokers.text import csv_export
 from brokers.text.operation_labels import operation_title
 

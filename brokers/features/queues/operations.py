@@ -9,12 +9,12 @@ from typing import Any, ClassVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import (
     READS_QUEUES,
     WRITES_CLUSTER,
@@ -44,7 +44,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.routing_access import forwards_messages
-from brokers.permissions.authorization import Access
+from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name

@@ -13,16 +13,15 @@ from django.utils import timezone
 
 from brokers.adapters.control.logs import MAX_LOG_FRACTION
 from brokers.adapters.control.standby import SiteStatus
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster as Adapter
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
-from brokers.adapters.types import ClusterUpdate, Queue
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import read_manifest
 from brokers.backup_storage.store import Store
-from brokers.environment import env
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import ClusterUpdate, Queue
 from brokers.features.backups import console_database
 from brokers.features.backups.operations.backup import BackUp, Recovery, backs_up_history
 from brokers.features.backups.operations.restore import Restore
@@ -35,6 +34,7 @@ from brokers.features.readiness.facts import Copy, Evidence, Facts, Method, Plac
 from brokers.features.readiness.locations import Locator
 from brokers.features.standby.operations.rehearse import Rehearse
 from brokers.models import Backup, Cluster, Operation
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 
 MAX_SCANNED_OPERATIONS: Final = 200

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey
 
 Scenario = Literal["process", "disk", "machine", "zone", "site", "purge"]
 Method = Literal["failover", "restart", "replay", "standby", "archive", "backup", "forced-recovery", "none"]

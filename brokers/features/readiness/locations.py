@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 from django.conf import settings
 
 from brokers.adapters.control.standby import OtherSite
-from brokers.adapters.types import Node
 from brokers.backup_storage import remote
-from brokers.environment import env
+from brokers.domain.types import Node
 from brokers.features.readiness.facts import Place
-from brokers.hardware import device_number, disk_name, machine_boot_id
+from brokers.system.environment import env
+from brokers.system.hardware import device_number, disk_name, machine_boot_id
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from brokers.features.readiness.assessment import assess, rank_fixes
 from brokers.features.readiness.collection import collect_facts
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
-from brokers.permissions.authorization import VIEW
+from brokers.framework.permissions.authorization import VIEW
 
 SCENARIO_TITLES: Final = {
     "process": _("Process loss"),

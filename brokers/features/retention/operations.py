@@ -19,7 +19,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.framework.operations.base import OperationType, Plan, Report, refuse_if
 from brokers.framework.operations.parameters import NonNegativeInt, Parameters
-from brokers.permissions.authorization import ALL_CLUSTERS, Access
+from brokers.framework.permissions.authorization import ALL_CLUSTERS, Access
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop

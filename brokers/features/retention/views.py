@@ -13,9 +13,9 @@ from django.utils.translation import gettext_lazy
 from brokers.features.retention.operations import RULES, SetRetention, retention_periods, shortened_kinds
 from brokers.framework.live.state import State
 from brokers.framework.operations.base import OperationType
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.form_values import parse_whole_number
 from brokers.framework.ui.settings_base import AccessControlView, BaseSettingsPage
-from brokers.permissions.authorization import MANAGE
 
 TIME_UNITS: Final = {
     "days": (gettext_lazy("days"), 86_400),

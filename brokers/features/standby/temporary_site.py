@@ -11,9 +11,9 @@ from typing import Final
 from django.conf import settings
 
 from brokers.adapters.embedded.scratch import ScratchCluster, scratch_cluster
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterError, ClusterUnavailable, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext as _

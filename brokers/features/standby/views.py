@@ -27,9 +27,9 @@ from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Operation
-from brokers.permissions.authorization import VIEW
 
 LATE_RECOVERY_POINT_S: Final = 30.0
 """The same threshold as in the "standby-lagging" alert rule."""

@@ -9,9 +9,7 @@ from typing import Any, ClassVar, Final, Literal
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.interfaces.topology import (
     DELAYED_EXCHANGE_TYPE,
@@ -23,6 +21,8 @@ from brokers.adapters.interfaces.topology import (
 )
 from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
+from brokers.domain.content import DELAYED
+from brokers.domain.errors import NotFound
 from brokers.framework.operations.base import (
     READS_CLUSTER,
     WRITES_CLUSTER,
@@ -51,10 +51,10 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
-from brokers.patterns.regex import PatternError, Regex
-from brokers.permissions.authorization import CLUSTER, Access
+from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import duration
+from brokers.text.patterns.regex import PatternError, Regex
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.text.translatable import gettext as _
 

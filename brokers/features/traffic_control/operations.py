@@ -11,7 +11,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import Capability, DeliveryGate, Queue, QueueKey
+from brokers.domain.types import Capability, DeliveryGate, Queue, QueueKey
 from brokers.framework.operations.base import Plan, PreconditionFailed
 from brokers.framework.operations.bulk import (
     MAX_BULK_QUEUES,
@@ -30,10 +30,10 @@ from brokers.framework.operations.cluster_checks import format_queue_names
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, QueueKeys
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.patterns.wildcards import matcher
 from brokers.text import plurals
 from brokers.text.formatting import duration, rate_limit
 from brokers.text.naming import queue_name
+from brokers.text.patterns.wildcards import matcher
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop
 

@@ -7,7 +7,7 @@ from typing import Final
 from django.utils.translation import gettext
 from django.utils.translation import gettext_noop as _
 
-from brokers.adapters.types import ResourceOwner, Restriction
+from brokers.domain.types import ResourceOwner, Restriction
 from brokers.text.naming import queue_name
 
 _OWNER_TEXTS: Final = {

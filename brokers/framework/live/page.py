@@ -25,7 +25,7 @@ from django.utils.encoding import escape_uri_path
 from django.utils.safestring import SafeString
 
 from brokers import models
-from brokers.adapters.types import Capability, QueueKey
+from brokers.domain.types import Capability, QueueKey
 from brokers.framework.live.charts import Annotation
 from brokers.framework.live.locale import Locale, current_locale
 from brokers.framework.live.query_cache import CachedResult, query_cache

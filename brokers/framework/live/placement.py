@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from brokers.adapters.fault_domains import FaultDomains, voting_nodes
-from brokers.adapters.types import Queue, QueueKey, Replica
+from brokers.domain.types import Queue, QueueKey, Replica
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
 

@@ -9,8 +9,8 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from brokers.adapters.health import LINK_CHECKS, Health, Link
-from brokers.adapters.types import Node, Queue, list_restrictions
+from brokers.domain.health import LINK_CHECKS, Health, Link
+from brokers.domain.types import Node, Queue, list_restrictions
 from brokers.framework.live.owners import describe_restriction
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State

@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from django.db import close_old_connections
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 
 logger = logging.getLogger(__name__)
 

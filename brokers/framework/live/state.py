@@ -13,12 +13,12 @@ from functools import reduce
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from brokers.adapters.health import Health
-from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey, SiteRole
+from brokers.domain.health import Health
+from brokers.domain.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey, SiteRole
 from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.live.ranking import QueueFilter, QueueIndex
-from brokers.network.change_stream import update_records
-from brokers.permissions.permission_scope import Scope
+from brokers.framework.permissions.permission_scope import Scope
+from brokers.system.network.change_stream import update_records
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from django.utils.translation import ngettext
 
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, RoutingResult, RoutingStep, Topology
 from brokers.adapters.listing import Query
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.live.graph import Edge, EdgeKind, Graph, Vertex, VertexKey, connected_to, lay_out
 from brokers.text.formatting import abbreviate
 

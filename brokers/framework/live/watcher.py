@@ -11,10 +11,10 @@ from typing import Final
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.history import SAMPLE_INTERVAL_S
 from brokers.framework.live.state import Delta, State
-from brokers.network.change_stream import Follower
+from brokers.system.network.change_stream import Follower
 
 logger = logging.getLogger(__name__)
 

@@ -23,11 +23,18 @@ from django.db.models import Q, QuerySet
 from pydantic import ValidationError
 
 from brokers.adapters.interfaces.messages import Message
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import BackgroundOperation, OperationType
 from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOperation
+from brokers.framework.permissions.authorization import (
+    CLUSTER,
+    SELECTED_QUEUES,
+    Access,
+    Requirement,
+    Resource,
+    covers,
+)
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Requirement, Resource, covers
 from brokers.text.operation_labels import register_operation_types
 
 OPERATION_TYPES: dict[str, OperationType] = {}

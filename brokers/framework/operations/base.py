@@ -13,23 +13,31 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, final
 
 from django.utils.functional import Promise
 
-from brokers import models, trace_context
+from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS
-from brokers.adapters.errors import (
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.messages import Message
+from brokers.domain.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.messages import Message
-from brokers.adapters.types import Capability, Queue, QueueKey
+from brokers.domain.types import Capability, Queue, QueueKey
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.risks import Risk, risk_refusal, types_of
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, UNMASK, Access, Requirement, Resource
+from brokers.framework.permissions.authorization import (
+    CLUSTER,
+    SELECTED_QUEUES,
+    UNMASK,
+    Access,
+    Requirement,
+    Resource,
+)
+from brokers.system import trace_context
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 

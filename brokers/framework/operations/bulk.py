@@ -14,9 +14,9 @@ from django.utils.functional import Promise
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import ClusterError, NotFound
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import (
     RETRYABLE_ERRORS,
     WRITES_QUEUES,
@@ -29,7 +29,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, Parameters, QueueKeys
 from brokers.framework.operations.readback import FinalProblem
-from brokers.permissions.authorization import Access
+from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Capability, ClusterUpdate, Node, Queue, QueueKey, Replica
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.text.naming import queue_name, replace_unprintable
 from brokers.text.translatable import format_plural

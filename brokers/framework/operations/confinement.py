@@ -10,19 +10,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from brokers.adapters.entries import BlockReader, readdress_block
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import BatchPosition, Content, SourceKey
+from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.dead_letters import BatchResult, DeadLetters, MessageSelector, RedriveTarget
 from brokers.adapters.interfaces.messages import Messages, PublishResult
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Retained, Selection
 from brokers.adapters.proxy import override
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import BatchPosition, SourceKey
+from brokers.domain.entries import BlockReader, readdress_block
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.framework.operations import requirements_of
 from brokers.framework.operations.routing_access import block_has_routing_headers, has_routing_headers
+from brokers.framework.permissions.authorization import OPERATE
 from brokers.models import Operation
-from brokers.permissions.authorization import OPERATE
 from brokers.text.translatable import gettext as _
 
 

@@ -17,7 +17,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.adapters.queue_behavior import Priorities
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.risks import Risk, RiskType

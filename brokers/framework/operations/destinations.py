@@ -11,12 +11,12 @@ from typing import Any, Final
 from pydantic import Field
 from typing_extensions import TypedDict  # Pydantic needs this implementation on Python 3.11.
 
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Topology
 from brokers.adapters.listing import all_rows
 from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import Job, refuse_if
 from brokers.framework.operations.conservation import (
     Baseline,

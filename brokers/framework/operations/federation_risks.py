@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import as_table
-from brokers.adapters.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
+from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.risks import Risk
 from brokers.text.translatable import gettext as _

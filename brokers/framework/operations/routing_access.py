@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from brokers.adapters.entries import MessageBlock, iter_content_headers
 from brokers.adapters.republishing import ROUTING_HEADERS, properties_of
+from brokers.domain.entries import MessageBlock, iter_content_headers
 
 FORWARDING_SETTINGS: Final = frozenset(
     {"alternate-exchange", "dead-letter-exchange", "dead-letter-routing-key"}

@@ -12,16 +12,16 @@ from django.db import IntegrityError, transaction
 from django.db.models import Q
 from django.utils import timezone, translation
 
-from brokers import trace_context
-from brokers.adapters.errors import ClusterError, RequestRejected
+from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.verification import verify_outcome
+from brokers.framework.permissions.authorization import OPERATE, Principal, authorize
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import OPERATE, Principal, authorize
+from brokers.system import trace_context
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.errors import ClusterError
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
 from brokers.framework.operations.readback import FinalProblem

@@ -17,14 +17,14 @@ from django.db import DatabaseError, transaction
 from django.db.models import F, Q, QuerySet
 from django.utils import timezone
 
-from brokers import trace_context
-from brokers.adapters.errors import ClusterError
-from brokers.db import leases
+from brokers.domain.errors import ClusterError
+from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
 from brokers.models import Operation
+from brokers.system import trace_context
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 

@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
-from brokers.adapters.types import Capability, Queue
+from brokers.domain.types import Capability, Queue
 from brokers.framework.ui.base import can_open
 from brokers.models import Cluster
 

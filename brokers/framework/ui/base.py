@@ -14,16 +14,13 @@ from django.urls import Resolver404, resolve, reverse
 from django.utils.translation import gettext as _
 from django.views import View
 
-from brokers.adapters.errors import ClusterError, NotFound
-from brokers.adapters.types import Capability, QueueKey
+from brokers.domain.errors import ClusterError, NotFound
+from brokers.domain.types import Capability, QueueKey
 from brokers.framework.live.locale import without_prefix
 from brokers.framework.live.page import Page
 from brokers.framework.live.watcher import restart_if_reconfigured
 from brokers.framework.message_audit import Action, record_message_access
-from brokers.framework.ui.downloads import lines_download
-from brokers.framework.ui.reauthentication import StepUpMixin
-from brokers.models import Cluster
-from brokers.permissions.authorization import (
+from brokers.framework.permissions.authorization import (
     CLUSTER,
     READ,
     SELECTED_QUEUES,
@@ -32,6 +29,9 @@ from brokers.permissions.authorization import (
     Requirement,
     authorize,
 )
+from brokers.framework.ui.downloads import lines_download
+from brokers.framework.ui.reauthentication import StepUpMixin
+from brokers.models import Cluster
 from brokers.text import csv_export
 from brokers.text.naming import queue_name
 

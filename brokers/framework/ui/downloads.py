@@ -12,8 +12,8 @@ from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.messages import Message, body_of
+from brokers.domain.content import SourceKey
 
 OCTET_STREAM = "application/octet-stream"
 LINES_PER_CHUNK = 500

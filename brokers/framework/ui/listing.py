@@ -14,8 +14,8 @@ from brokers.adapters.listing import MAX_PAGE_SIZE, Listing, Query
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE, Column, Table, paginate_with
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.form_values import parse_filters
-from brokers.permissions.authorization import VIEW
 
 
 def sortable_column(name: str, title: str | Promise, **options: bool) -> Column[Any]:

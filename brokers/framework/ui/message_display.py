@@ -19,11 +19,11 @@ from brokers.adapters.interfaces.messages import (
     parse_task,
     recorded_failure,
 )
-from brokers.bodies.bounded_json import format_json, json_default
-from brokers.bodies.json_text import highlight_json
-from brokers.bodies.message_body import DecodedBody
 from brokers.framework.ui.trace_links import TraceLink, trace_link
 from brokers.models import MessageSchema
+from brokers.text.bodies.bounded_json import format_json, json_default
+from brokers.text.bodies.json_text import highlight_json
+from brokers.text.bodies.message_body import DecodedBody
 
 _YEAR_9999_TIMESTAMP: Final = 253_370_764_800
 """The start of the last year that a datetime supports. Some clients send milliseconds and exceed it."""

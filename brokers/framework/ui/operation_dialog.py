@@ -18,16 +18,16 @@ from django.utils.encoding import escape_uri_path
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 
-from brokers.adapters.errors import ClusterError, NotFound
+from brokers.domain.errors import ClusterError, NotFound
 from brokers.framework.live.query_cache import query_cache
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.risks import RISK_LABELS, types_of
+from brokers.framework.permissions.authorization import AccessDenied, Requirement
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_whole_number
 from brokers.framework.ui.parameter_forms import Input, build_parameters, inputs_of, read_form
 from brokers.models import Operation
-from brokers.permissions.authorization import AccessDenied, Requirement
 from brokers.text.operation_labels import format_target
 
 MAX_REASON_LENGTH: Final = 300

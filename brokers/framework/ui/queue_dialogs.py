@@ -10,7 +10,7 @@ from typing import Any, Final
 from django.http import QueryDict
 from django.urls import reverse
 
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.bulk import MAX_BULK_QUEUES, MAX_INLINE_QUEUES
 from brokers.framework.operations.filters import Filter

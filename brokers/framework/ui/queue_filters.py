@@ -9,7 +9,7 @@ from django.http import QueryDict
 from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.listing import search_matcher
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.ui.form_values import parse_filters
 from brokers.framework.ui.labels import status_labels
 

@@ -8,8 +8,8 @@ from typing import ClassVar
 from django.http import QueryDict
 
 from brokers.framework.live.page import Page, PollingPage
+from brokers.framework.permissions.authorization import MANAGE, VIEW
 from brokers.framework.ui.operation_dialog import OperationView
-from brokers.permissions.authorization import MANAGE, VIEW
 
 
 class BaseSettingsPage(Page):

@@ -18,8 +18,7 @@ from urllib.parse import unquote, urlsplit
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
-from brokers.adapters.errors import ClusterError
-from brokers.environment import env
+from brokers.domain.errors import ClusterError
 from brokers.features.clusters.forms import unique_slug
 from brokers.features.migration.assessment import Assessment, Level
 from brokers.features.migration.links import linked_vhosts
@@ -30,7 +29,8 @@ from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import RiskType, parse_parameters
 from brokers.management.common import format_plan, raise_unless_done, run_operation
 from brokers.models import Cluster, Operation
-from brokers.network import safe_http
+from brokers.system.environment import env
+from brokers.system.network import safe_http
 from brokers.text import plurals
 from brokers.text.naming import replace_unprintable
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from brokers.adapters.compat.definitions import for_rabbitmq
-from brokers.adapters.definition_items import without_link_resources
 from brokers.adapters.interfaces.messages import MessageSearch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader
 from brokers.backup_storage.selection import Selection, build_selection
 from brokers.backup_storage.store import Store
+from brokers.domain.definition_items import without_link_resources
 from brokers.features.backups import deletion, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.features.backups.discovery import list_unregistered, read_manifests

@@ -27,10 +27,10 @@ from brokers.embedded.supervisor.forced_recovery import RecoveryFailed, new_repo
 from brokers.embedded.supervisor.health import describe_data_loss
 from brokers.embedded.supervisor.nodes import is_serving
 from brokers.embedded.supervisor.rotation import CREDENTIALS, RotationFailed, rotate
-from brokers.environment import env
 from brokers.management import lifecycle
 from brokers.management.standalone import CommandError, StandaloneCommand
 from brokers.management.subcommands import Subcommands
+from brokers.system.environment import env
 
 EXIT_NOT_RUNNING = 3
 """Exit status of ``status`` when no node responds, as the LSB specifies for init scripts."""
@@ -168,7 +168,7 @@ class Command(StandaloneCommand):
 
         django.setup()
         from brokers.adapters.embedded.cluster import EmbeddedCluster
-        from brokers.adapters.errors import ClusterError
+        from brokers.domain.errors import ClusterError
         from brokers.features.nodes.operations.shrink import shrink
 
         has_nodes = ClusterConfig.path(home).exists() and not is_attached(home)
@@ -192,7 +192,7 @@ class Command(StandaloneCommand):
 
         django.setup()
         from brokers.adapters.embedded.cluster import EmbeddedCluster
-        from brokers.adapters.errors import ClusterError
+        from brokers.domain.errors import ClusterError
         from brokers.features.nodes.operations.disk_damage import SalvageQueue, plan_salvage
         from brokers.framework.operations.verification import verify_outcome
 

@@ -8,7 +8,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from brokers.adapters.errors import ClusterUnavailable
+from brokers.domain.errors import ClusterUnavailable
 from brokers.embedded.supervisor.home import HomeLock
 from brokers.features.demo.operations import StartDemo, StopDemo, wait_for_traffic
 from brokers.framework.operations import runner

@@ -8,7 +8,7 @@ from django.core.management import CommandError
 from django.core.management.commands import migrate
 from django.db import connections
 
-from brokers.db.migration_history import diagnose_migration_history
+from brokers.framework.db.migration_history import diagnose_migration_history
 
 ADVISORY_LOCK_KEY: Final = 5672
 """An arbitrary key that no other application uses in the same database."""

@@ -7,8 +7,8 @@ from typing import Any
 
 from brokers.embedded.supervisor.console import web_address
 from brokers.embedded.supervisor.stack import Options, run_stack
-from brokers.environment import env
 from brokers.management.standalone import LineWriter, StandaloneCommand
+from brokers.system.environment import env
 
 
 class Command(StandaloneCommand):

@@ -15,7 +15,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connection
 
 from brokers.adapters.control.standby import SiteStatus
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.embedded.engine.config import SITE_OPERATIONS, ClusterConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from itertools import dropwhile
 from typing import NamedTuple
 
-from brokers.adapters.health import AffectedObjects
-from brokers.patterns.wildcards import literal_names
+from brokers.domain.health import AffectedObjects
+from brokers.text.patterns.wildcards import literal_names
 from monitoring.alerts.rules.condition import (
     NEVER,
     forecast_limit,

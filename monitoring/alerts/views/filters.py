@@ -10,7 +10,7 @@ from typing import Final
 from django.db.models import Case, Count, IntegerField, Q, QuerySet, Value, When
 from django.http import QueryDict
 
-from brokers.db.text_search import search_filter
+from brokers.framework.db.text_search import search_filter
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
 from brokers.models import Cluster
 from monitoring.diagnosis.report import Report

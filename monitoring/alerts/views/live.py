@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
 from brokers.models import Cluster

@@ -21,8 +21,8 @@ from django.utils.translation import get_language
 from django.views import View
 from markdown import Markdown
 
+from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from monitoring.models import Rule
 
 RUNBOOKS_DIR: Final[Path] = settings.RUNBOOKS_DIR

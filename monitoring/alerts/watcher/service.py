@@ -15,7 +15,7 @@ from django.conf import settings
 from django.db import Error, close_old_connections, connection
 from django.utils import timezone
 
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from monitoring import heartbeats
 from monitoring.alerts.schedule import check_period_s
 from monitoring.alerts.watcher.fallback import POLL_INTERVAL_S, Watcher

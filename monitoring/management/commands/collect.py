@@ -7,10 +7,10 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-from brokers.allocator import start_trimming
 from brokers.features.backups.archive.runner import follow_archives
 from brokers.features.demo import traffic
 from brokers.management.common import run_until_signal
+from brokers.system.allocator import start_trimming
 from monitoring.timeseries.collector import runner
 
 

@@ -13,9 +13,9 @@ from django.utils.translation import gettext as _
 
 from brokers.framework.live.locale import time_zone_choices
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
-from brokers.permissions.authorization import MANAGE
 from monitoring.models import Channel, Notification
 from monitoring.notifications import actions
 from monitoring.notifications.transports import TRANSPORTS

@@ -13,9 +13,9 @@ from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
-from brokers.permissions.authorization import MANAGE
 from monitoring.models import Channel, Delivery, Notification
 from monitoring.notifications import actions, payload
 from monitoring.notifications.views.channels import NotificationsPart

@@ -10,8 +10,8 @@ from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView, FormView
-from brokers.permissions.authorization import MANAGE
 from monitoring.alerts.views.rule_descriptions import format_labels
 from monitoring.models import Channel, Route
 from monitoring.models.alerts import Severity

@@ -10,7 +10,7 @@ from typing import Final
 from django.utils import timezone
 
 from brokers.adapters.interfaces.clients import ClientAction
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.models import Cluster, Event
 from brokers.text.formatting import duration, millis
 from brokers.text.naming import queue_name

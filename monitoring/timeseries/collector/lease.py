@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final
 
-from brokers.adapters.errors import ClusterError
-from brokers.db import leases
+from brokers.domain.errors import ClusterError
+from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring.models.series import Collection
 from monitoring.timeseries import store

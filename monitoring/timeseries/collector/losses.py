@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from monitoring.timeseries.subject import Subject
 
 RETENTION_S: Final = 60.0

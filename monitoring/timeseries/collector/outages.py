@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from brokers.adapters.types import Node, Queue, QueueKey
+from brokers.domain.types import Node, Queue, QueueKey
 
 FAILOVER_ATTRIBUTION_S: Final = 60.0
 """A leader change within this time after a node stops is attributed to the outage."""

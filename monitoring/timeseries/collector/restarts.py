@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from brokers.adapters.types import Node
+from brokers.domain.types import Node
 
 MAX_DOWNTIME_S: Final = 180.0
 CATCH_UP_S: Final = 45.0

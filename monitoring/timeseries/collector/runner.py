@@ -10,10 +10,10 @@ from typing import Final
 
 from django.db import DatabaseError, close_old_connections, connection
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.statistics import total
-from brokers.db import leases
+from brokers.domain.errors import ClusterError
+from brokers.framework.db import leases
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
 from monitoring import heartbeats

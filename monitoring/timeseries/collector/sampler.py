@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from brokers.adapters.health import AffectedObjects
-from brokers.adapters.types import Node, Queue, QueueKey
+from brokers.domain.health import AffectedObjects
+from brokers.domain.types import Node, Queue, QueueKey
 from brokers.framework.live.placement import fault_tolerance
 from brokers.framework.live.state import Delta, State, merge
 from brokers.framework.live.watcher import ClusterWatcher

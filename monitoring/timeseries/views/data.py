@@ -10,9 +10,9 @@ from django.http import Http404, HttpRequest, JsonResponse, StreamingHttpRespons
 from django.utils.translation import gettext as _
 
 from brokers.framework.live.charts import Annotation
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
-from brokers.permissions.authorization import VIEW
 from brokers.text import csv_export
 from monitoring.timeseries import store
 from monitoring.timeseries.metric import METRICS

@@ -12,18 +12,18 @@ from typing import Any, Final
 from django.db.models import Q
 from django.http import QueryDict
 
-from brokers.db.text_search import search_filter
 from brokers.features.operation_log.views import (
     filter_operations,
     operation_filter_choices,
     parse_operation_filters,
 )
+from brokers.framework.db.text_search import search_filter
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE, clean_page_param, paginate_queryset
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.form_values import date_range_filter, format_timestamp, parse_filters
 from brokers.models import Cluster, Event, Operation
-from brokers.permissions.authorization import VIEW
 from monitoring.alerts.views import filters
 from monitoring.models import Alert
 from monitoring.timeseries.views.selection import parse_time

@@ -15,9 +15,9 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
-from brokers.patterns.wildcards import matches_wildcard
-from brokers.permissions.authorization import VIEW
+from brokers.text.patterns.wildcards import matches_wildcard
 from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS, UNIT_LABELS
 from monitoring.models import Series
 from monitoring.timeseries import store

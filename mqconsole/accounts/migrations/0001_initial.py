@@ -1,4 +1,4 @@
-import brokers.db.encrypted_fields
+import brokers.framework.db.encrypted_fields
 import django.contrib.auth.validators
 import django.db.models.deletion
 import django.utils.timezone
@@ -88,7 +88,7 @@ class Migration(migrations.Migration):
             name='ProviderGrant',
             fields=[
                 ('user', models.OneToOneField(on_delete=django.db.models.deletion.CASCADE, primary_key=True, related_name='provider_grant', serialize=False, to=settings.AUTH_USER_MODEL)),
-                ('tokens', brokers.db.encrypted_fields.EncryptedJSONField(default=dict)),
+                ('tokens', brokers.framework.db.encrypted_fields.EncryptedJSONField(default=dict)),
                 ('broker_fingerprint', models.CharField(blank=True, db_default='', default='', help_text="Identifies a broker user's password. Empty for single sign-on.", max_length=64)),
                 ('confirmed', models.DateTimeField(help_text='The last confirmation. Empty after a rejection.', null=True)),
                 ('checked', models.DateTimeField(help_text='The end of the last check, whatever its result.')),

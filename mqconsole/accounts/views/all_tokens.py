@@ -9,9 +9,9 @@ from django.shortcuts import get_object_or_404
 from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.settings_base import BaseSettingsPage
-from brokers.permissions.authorization import MANAGE
 from mqconsole.accounts.models import ApiToken
 
 MAX_TOKENS_SHOWN: Final = 500

@@ -16,11 +16,11 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import EXPORT, MANAGE, OPERATE, READ, UNMASK
 from brokers.framework.ui.base import FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import RoleLimit
-from brokers.patterns.wildcards import EVERYTHING
-from brokers.permissions.authorization import EXPORT, MANAGE, OPERATE, READ, UNMASK
+from brokers.text.patterns.wildcards import EVERYTHING
 from mqconsole.accounts import user_management
 from mqconsole.accounts.roles import ADMIN, BUILTIN_ROLES, HANDLE_ALERTS, permissions_named
 

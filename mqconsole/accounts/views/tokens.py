@@ -16,9 +16,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 from django.views import View
 
+from brokers.framework.permissions.authorization import MANAGE, OPERATE, VIEW
 from brokers.framework.ui.reauthentication import StepUpMixin
 from brokers.models import Cluster
-from brokers.permissions.authorization import MANAGE, OPERATE, VIEW
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.views.profile import signed_in_user
 

@@ -15,10 +15,10 @@ from django.utils.encoding import escape_uri_path
 from django.utils.translation import gettext as _
 
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import FormView
 from brokers.framework.ui.form_values import parse_filters
 from brokers.framework.ui.settings_base import BaseSettingsPage
-from brokers.permissions.authorization import MANAGE
 from mqconsole.accounts import user_management
 from mqconsole.accounts.mfa import FACTOR_TYPES
 from mqconsole.accounts.models import ApiToken, User

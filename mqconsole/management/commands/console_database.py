@@ -13,14 +13,12 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection, transaction
 from django.utils import timezone
 
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, read_manifest
 from brokers.backup_storage.store import Store
-from brokers.db.encrypted_fields import key_id
+from brokers.domain.errors import ClusterError
 from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.supervisor import console_host
-from brokers.environment import env
 from brokers.features.backups import console_database, deletion
 from brokers.features.backups.discovery import (
     check_incomplete,
@@ -29,10 +27,12 @@ from brokers.features.backups.discovery import (
     record_manifest,
 )
 from brokers.features.backups.operations.backup import BackUp
+from brokers.framework.db.encrypted_fields import key_id
 from brokers.framework.operations import runner, worker
 from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 from mqconsole.audit import chain
 

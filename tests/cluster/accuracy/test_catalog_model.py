@@ -9,7 +9,7 @@ import pytest
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.clients import Consumer
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from monitoring.diagnosis.causes import History, diagnose
 from monitoring.timeseries.live import queue_values
 from tests.cluster.clients import channel_on

@@ -16,9 +16,17 @@ from django.utils import timezone
 
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import Plan
+from brokers.framework.permissions.authorization import (
+    EXPORT,
+    MANAGE,
+    OPERATE,
+    READ,
+    VIEW,
+    Access,
+    AccessDenied,
+)
 from brokers.framework.ui.base import ClusterView, resolve_live_page
 from brokers.models import Backup, Cluster, Operation, RoleLimit
-from brokers.permissions.authorization import EXPORT, MANAGE, OPERATE, READ, VIEW, Access, AccessDenied
 from mqconsole import urls
 from mqconsole.accounts.declared_access import declares_access
 from mqconsole.accounts.models import ApiToken, User

@@ -10,17 +10,17 @@ from unittest.mock import Mock
 import pytest
 from django.contrib.auth.models import Group
 
-from brokers.adapters.entries import MessageBlock
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.exported_messages import encode_exported
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.retained import ReplayTarget
+from brokers.domain.entries import MessageBlock
+from brokers.domain.errors import RequestRejected
 from brokers.features.messages.uploads import store_upload
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.confinement import adapter_for
+from brokers.framework.permissions.authorization import OPERATE, VIEW, AccessDenied
 from brokers.models import Cluster, RoleLimit
-from brokers.permissions.authorization import OPERATE, VIEW, AccessDenied
 from mqconsole.accounts.models import User
 from mqconsole.accounts.roles import permissions_named
 

@@ -15,8 +15,8 @@ from django.core.management import call_command
 from django.test import Client, RequestFactory
 from django.utils import timezone
 
+from brokers.framework.permissions.authorization import MANAGE, OPERATE, READ
 from brokers.models import Cluster, RoleLimit
-from brokers.permissions.authorization import MANAGE, OPERATE, READ
 from monitoring.websockets.guard import permission_fingerprints
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.roles import permissions_named

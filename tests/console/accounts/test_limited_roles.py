@@ -23,10 +23,10 @@ from brokers.features.topology.operations import ReleaseDelayed
 from brokers.framework.live.page import Renderer
 from brokers.framework.operations import OPERATION_TYPES, runner, visible_operations
 from brokers.framework.operations.base import OperationType, Plan
+from brokers.framework.permissions.authorization import OPERATE, VIEW, Principal
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
-from brokers.permissions.authorization import OPERATE, VIEW, Principal
-from brokers.permissions.permission_scope import Scope
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.alert_factories import create_lagging_alert
 from tests.console.fakes.cluster import FakeCluster, queue

@@ -10,8 +10,8 @@ from django.contrib.auth.models import Group
 from django.test import Client
 from django.urls import reverse
 
+from brokers.framework.permissions.authorization import OPERATE, READ
 from brokers.models import Cluster, RoleLimit
-from brokers.permissions.authorization import OPERATE, READ
 from mqconsole.accounts.models import User
 from mqconsole.accounts.reauthentication import AUTHENTICATED_AT_KEY
 from mqconsole.audit.models import Event

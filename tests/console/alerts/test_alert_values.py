@@ -9,8 +9,8 @@ from datetime import timedelta
 import pytest
 from django.test import Client
 
-from brokers.adapters.health import Health, Link
-from brokers.adapters.types import Queue
+from brokers.domain.health import Health, Link
+from brokers.domain.types import Queue
 from brokers.models import Cluster
 from monitoring.alerts import actions, descriptions, writer
 from monitoring.alerts.rules.condition import find_trend_start

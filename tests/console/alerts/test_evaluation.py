@@ -11,7 +11,7 @@ import pytest
 from django.db.models import QuerySet
 from django.utils import timezone
 
-from brokers.adapters.types import Node
+from brokers.domain.types import Node
 from brokers.features.migration.state import FINISH
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats

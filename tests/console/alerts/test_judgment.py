@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import pytest
 
-from brokers.adapters.health import NOT_RUNNING, Health, Link
+from brokers.domain.health import NOT_RUNNING, Health, Link
 from brokers.models import Cluster
 from monitoring.alerts import judgment
 from monitoring.alerts.descriptions import describe

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from brokers.adapters.types import CONSOLE_VHOST
+from brokers.domain.types import CONSOLE_VHOST
 from brokers.models import Cluster
 from monitoring.alerts import actions
 from monitoring.alerts.views import filters, runbooks

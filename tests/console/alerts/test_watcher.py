@@ -11,7 +11,7 @@ import pytest
 from django.utils import timezone
 
 from brokers.models import Cluster
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from monitoring import heartbeats
 from monitoring.alerts import schedule
 from monitoring.alerts.views.rule_preview import backtest_last_day

@@ -16,7 +16,7 @@ from django.test import Client
 from django.utils import timezone
 from jsonschema import Draft202012Validator
 
-from brokers.adapters.types import Node, Queue
+from brokers.domain.types import Node, Queue
 from brokers.models import Cluster
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.api.operations import PUBLIC_OPERATIONS

@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.archiver.writer import Archiver, ArchiveSettings, SiteChanged
 from brokers.backup_storage.archive import manifest_writer
 from brokers.backup_storage.archive import store as archive_store
 from brokers.backup_storage.archive.manifest import create_archive, read_head
@@ -20,7 +21,6 @@ from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver.writer import Archiver, ArchiveSettings, SiteChanged
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import recover_contents
 from tests.timeouts import until

@@ -19,17 +19,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from brokers.adapters.entries import QueueState
-from brokers.adapters.errors import ClusterUnavailable
+from brokers.archiver import base_snapshots, retention, writer
+from brokers.archiver.writer import Archiver, ArchiveSettings
 from brokers.backup_storage import parts
-from brokers.backup_storage.archive import base_snapshots, chunks, manifest_writer, scan
+from brokers.backup_storage.archive import chunks, manifest_writer, scan
 from brokers.backup_storage.archive.manifest import ArchiveHead, create_archive
 from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore, NodeDisk
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import retention, writer
-from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
+from brokers.domain.entries import QueueState
+from brokers.domain.errors import ClusterUnavailable
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.logs import FakeLogs, LoggedContent
 from tests.recovery import Contents, recover_contents, run_generator

@@ -20,14 +20,14 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.control.logs import ArchiverReport
-from brokers.adapters.errors import RequestRejected
+from brokers.archiver import writer
 from brokers.backup_storage.archive import manifest, recovery
 from brokers.backup_storage.archive.manifest import Round, read_head, write_head
 from brokers.backup_storage.archive.queue_index import ArchivedLog, ArchivedLogs
 from brokers.backup_storage.archive.recovered_queue import FrameList, RecoveredQueue
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import BackupError
-from brokers.embedded.archiver import writer
+from brokers.domain.errors import RequestRejected
 from brokers.features.backups.archive import runner
 from brokers.features.backups.operations import restore_queue
 from brokers.features.backups.operations.backup import Recovery

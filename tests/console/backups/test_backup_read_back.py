@@ -10,12 +10,12 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.errors import ClusterError
-from brokers.adapters.interfaces.content import Chunk
 from brokers.adapters.interfaces.retained import History
-from brokers.adapters.stream_gaps import Gap
-from brokers.adapters.types import QueueKey
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Chunk
+from brokers.domain.errors import ClusterError
+from brokers.domain.stream_gaps import Gap
+from brokers.domain.types import QueueKey
 from brokers.features.backups import deletion, integrity, schedule
 from brokers.features.backups.operations.backup import AdoptBackups, BackUp
 from brokers.features.backups.operations.scheduling import SetBackupSchedule

@@ -13,12 +13,12 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone, translation
 
-from brokers.adapters.errors import ClusterUnavailable
-from brokers.adapters.interfaces.content import Definitions, DelayedExchange
-from brokers.adapters.types import ClusterUpdate, Queue
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.reader import BackupReader
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Definitions, DelayedExchange
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.types import ClusterUpdate, Queue
 from brokers.features.backups import schedule
 from brokers.features.backups.operations.backup import BackUp
 from brokers.features.backups.operations.restore import Restore

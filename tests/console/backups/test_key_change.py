@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.features.backups import integrity, schedule
 from brokers.features.backups.definitions_file import import_definitions
 from brokers.models import Backup, Cluster

@@ -10,12 +10,12 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
-from brokers.adapters.entries import MessageBlock
-from brokers.adapters.errors import ClusterUnavailable
-from brokers.adapters.interfaces.content import Chunk, PositionRanges, SourceKey
 from brokers.backup_storage import manifest
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Chunk, PositionRanges, SourceKey
+from brokers.domain.entries import MessageBlock
+from brokers.domain.errors import ClusterUnavailable
 from brokers.features.backups import consistent_cut, deletion, schedule, writer
 from brokers.features.backups.discovery import import_backup
 from brokers.features.backups.operations.backup import BackUp

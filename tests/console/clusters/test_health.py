@@ -14,8 +14,8 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from brokers.adapters.health import Health, Link, Partition, StoppedVhost
-from brokers.adapters.types import ClusterUpdate, Node, Queue
+from brokers.domain.health import Health, Link, Partition, StoppedVhost
+from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.live import state as live_state
 from brokers.framework.live.state import State
 from brokers.models import Cluster

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from django.test import Client
 
-from brokers.adapters.types import DeliveryGate
+from brokers.domain.types import DeliveryGate
 from brokers.framework.ui.actions import ACTIONS
 from brokers.models import Cluster
 from tests.console.fakes.cluster import FakeCluster, queue

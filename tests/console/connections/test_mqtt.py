@@ -11,7 +11,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.test import Client
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.features.moves.planning import move_refusal
 from brokers.features.mqtt.operations import DeleteRetained, DeleteSession
 from brokers.features.queues.operations import DeleteQueue, Purge

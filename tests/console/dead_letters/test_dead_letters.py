@@ -13,9 +13,9 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 
 from brokers import models
-from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.topology import EffectiveSettings, PolicyRow
+from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown
 from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.features.dead_letters import views as redrive_view
 from brokers.features.dead_letters.operations import Discard, Redrive

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from django.test import Client
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
+from brokers.domain.errors import RequestRejected
 from brokers.features.dead_letters.views import dead_letter_links
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from brokers.models import Cluster
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, metrics, schedule
 from monitoring.alerts.watcher.fallback import Watcher

@@ -9,7 +9,7 @@ from celery.beat import SchedulingError
 from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler
 
-from brokers.db import leases
+from brokers.framework.db import leases
 from brokers.models import Cluster
 from monitoring import beat
 from monitoring.models.alerts import Heartbeat

@@ -15,7 +15,7 @@ import pytest
 from django.core.management import call_command
 from django.test import Client
 
-from brokers.adapters.types import Node
+from brokers.domain.types import Node
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER
 from brokers.embedded.supervisor.private_files import read_or_create_secret

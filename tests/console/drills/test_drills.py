@@ -14,8 +14,8 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.types import Fault as Signal
-from brokers.adapters.types import Node, Replica
+from brokers.domain.types import Fault as Signal
+from brokers.domain.types import Node, Replica
 from brokers.features.drills import stages as drill_stages
 from brokers.features.drills.evidence import Objective
 from brokers.features.drills.operations import Drill, aggregate_metrics

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.administration import (
     Administration,
     PermissionRow,
@@ -16,6 +15,7 @@ from brokers.adapters.interfaces.administration import (
     VHost,
 )
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import NotFound
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Channel, Client, Clients, Connection, Consumer, Publishers
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import NotFound
+from brokers.domain.types import QueueKey
 
 
 def connection(number: int, **fields: object) -> Connection:

@@ -9,10 +9,10 @@ from collections.abc import AsyncGenerator
 from dataclasses import replace
 
 from brokers.adapters.control.standby import SiteStatus
-from brokers.adapters.errors import ClusterUnavailable, NotFound
-from brokers.adapters.health import Health
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import (
+from brokers.domain.errors import ClusterUnavailable, NotFound
+from brokers.domain.health import Health
+from brokers.domain.types import (
     ClusterUpdate,
     LeaderChange,
     LeadershipTransfer,

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from brokers.adapters.definition_items import Item, Omission, items_of
-from brokers.adapters.entries import MessageBlock
-from brokers.adapters.interfaces.content import (
+from brokers.adapters.interfaces.content import Content
+from brokers.domain.content import (
     BatchPosition,
     Chunk,
-    Content,
     Definitions,
     DelayedExchange,
     OpenedQueue,
     PositionRanges,
     SourceKey,
 )
+from brokers.domain.definition_items import Item, Omission, items_of
+from brokers.domain.entries import MessageBlock
 from brokers.framework.operations import worker
 from brokers.models import Operation
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.dead_letters import (
     BatchResult,
     Bucket,
@@ -19,7 +18,8 @@ from brokers.adapters.interfaces.dead_letters import (
     RedriveTarget,
     SelectionSize,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import NotFound
+from brokers.domain.types import QueueKey
 
 KEY = ("/", "orders.dead")
 

@@ -17,7 +17,8 @@ from brokers.adapters.control.logs import (
     ReadPosition,
     TopologySnapshot,
 )
-from brokers.adapters.entries import (
+from brokers.domain.content import Chunk
+from brokers.domain.entries import (
     KIND_DATA,
     KIND_NOOP,
     Entry,
@@ -27,8 +28,7 @@ from brokers.adapters.entries import (
     encode_entry,
     extend_checksum,
 )
-from brokers.adapters.errors import ClusterUnavailable, NotFound
-from brokers.adapters.interfaces.content import Chunk
+from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.embedded.engine.core.queue.entries import (
     SettleOutcome,
     encode_batch,

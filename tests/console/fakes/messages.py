@@ -7,8 +7,6 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
-from brokers.adapters.errors import NotFound
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.dead_letters import BatchResult, MessageSelector
 from brokers.adapters.interfaces.messages import (
     DEFAULT_PREVIEW_BYTES,
@@ -18,7 +16,9 @@ from brokers.adapters.interfaces.messages import (
     Messages,
     PublishResult,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.content import DELAYED, SourceKey
+from brokers.domain.errors import NotFound
+from brokers.domain.types import QueueKey
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster

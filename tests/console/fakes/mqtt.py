@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from brokers.adapters.control.mqtt import Mqtt, MqttSession, MqttSessionDetails, RetainedPage
-from brokers.adapters.errors import NotFound
 from brokers.adapters.listing import Listing, Query, paginate_rows
+from brokers.domain.errors import NotFound
 from tests.console.fakes.messages import message
 
 

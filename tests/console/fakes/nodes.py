@@ -7,8 +7,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import (
     Balance,
     DrainStatus,
@@ -22,7 +20,9 @@ from brokers.adapters.interfaces.nodes import (
     QueueDamage,
     SalvageResult,
 )
-from brokers.adapters.types import Node, QueueKey, Replica
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Node, QueueKey, Replica
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import LinkKey, Shovels
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.domain.errors import RequestRejected
 
 
 class FakeShovels(Shovels):

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
-from brokers.adapters.errors import NotFound, RequestRejected
 from brokers.adapters.interfaces.topology import (
     Arguments,
     Binding,
@@ -22,7 +21,8 @@ from brokers.adapters.interfaces.topology import (
     Via,
 )
 from brokers.adapters.listing import ALL, Listing, Query, paginate_rows
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Queue, QueueKey
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster

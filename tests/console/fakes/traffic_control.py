@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from brokers.adapters.control.traffic_control import MessageGroups, TrafficControl
-from brokers.adapters.types import DeliveryGate, Queue, QueueKey
+from brokers.domain.types import DeliveryGate, Queue, QueueKey
 
 if TYPE_CHECKING:
     from tests.console.fakes.cluster import FakeCluster

@@ -14,7 +14,7 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
-from brokers.adapters.errors import TemporarilyUnavailable
+from brokers.domain.errors import TemporarilyUnavailable
 from brokers.features.messages.operations import export
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation

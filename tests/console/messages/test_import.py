@@ -19,10 +19,10 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
-from brokers.adapters.entries import BlockReader
 from brokers.adapters.exported_messages import encode_exported
-from brokers.adapters.interfaces.content import BatchPosition, SourceKey
 from brokers.backup_storage.errors import BackupError
+from brokers.domain.content import BatchPosition, SourceKey
+from brokers.domain.entries import BlockReader
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
@@ -31,8 +31,8 @@ from brokers.embedded.engine.core.queue.entries import split_messages
 from brokers.features.messages import uploads
 from brokers.features.messages.operations.import_messages import ImportMessages
 from brokers.framework.operations import runner, worker
+from brokers.framework.permissions.authorization import OPERATE
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import OPERATE
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent

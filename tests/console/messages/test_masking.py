@@ -16,12 +16,12 @@ from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.retained import Retained
-from brokers.bodies.masking import MASK
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import PreconditionFailed, refuse_if_unmasking
+from brokers.framework.permissions.authorization import EXPORT, UNMASK, VIEW
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Masking, MaskingRule, RoleLimit
-from brokers.permissions.authorization import EXPORT, UNMASK, VIEW
+from brokers.text.bodies.masking import MASK
 from monitoring.websockets import guard
 from monitoring.websockets.hub import Hub
 from mqconsole.accounts.models import User

@@ -12,7 +12,7 @@ from django.test import Client
 
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.retained import History, OutcomeFilter
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.features.clusters.views import search
 from brokers.features.dead_letters.operations import Redrive

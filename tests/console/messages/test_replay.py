@@ -14,7 +14,6 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.adapters.interfaces.retained import (
     History,
     Message,
@@ -27,7 +26,8 @@ from brokers.adapters.interfaces.retained import (
     SelectionResult,
     TimelineBucket,
 )
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterUnavailable, NotFound
+from brokers.domain.types import QueueKey
 from brokers.features.messages.operations.replay import ReplayOperation, parse_headers
 from brokers.framework.operations import worker
 from brokers.framework.operations.filters import filter_lines

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable, NotFound, OutcomeUnknown
 from brokers.adapters.interfaces.retained import Replay
+from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown
 from brokers.features.messages.operations import replay
 from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.framework.operations.base import Job

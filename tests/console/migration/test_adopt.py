@@ -16,17 +16,16 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 
 from brokers import adapters
-from brokers.adapters.definition_items import Item, Omission
 from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.shovels import EmbeddedShovels
-from brokers.adapters.health import Health, Link
 from brokers.adapters.installation import DEFAULT_MAX_CONNECTIONS, Installation, configured_installation
 from brokers.adapters.interfaces.administration import VHost
-from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
-from brokers.adapters.types import Queue, QueueKey
-from brokers.db.encrypted_fields import MASK, mask_secrets
+from brokers.domain.content import DELAYED
+from brokers.domain.definition_items import Item, Omission
+from brokers.domain.health import Health, Link
+from brokers.domain.types import Queue, QueueKey
 from brokers.embedded.engine.node.listeners.amqp import MAX_CONNECTIONS
 from brokers.embedded.engine.node.resource_limits import RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.features.clusters.forms import ClusterForm
@@ -41,6 +40,7 @@ from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
+from brokers.framework.db.encrypted_fields import MASK, mask_secrets
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
 from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed

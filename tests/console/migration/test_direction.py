@@ -7,7 +7,7 @@ from typing import Any, Final
 import pytest
 
 from brokers.adapters.queue_behavior import behavior_of
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.features.migration.direction import (
     POLLER_TIMEOUT_S,
     SETTLE_PERIOD_S,

@@ -13,7 +13,6 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers import adapters
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, PolicyRow, ResourceKind
 from brokers.adapters.rabbitmq.histories import RabbitMQHistories
@@ -22,14 +21,15 @@ from brokers.adapters.rabbitmq.management import Management
 from brokers.adapters.rabbitmq.shovels import RabbitMQShovels
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
 from brokers.features.moves.planning import delivery_limit_warnings
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
+from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.models import Cluster, RoleLimit
-from brokers.network.safe_http import Response
-from brokers.permissions.authorization import OPERATE, AccessDenied
+from brokers.system.network.safe_http import Response
 from mqconsole.accounts.models import User
 from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue

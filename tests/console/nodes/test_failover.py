@@ -10,8 +10,8 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from brokers.adapters.errors import OutcomeUnknown, RequestRejected
-from brokers.adapters.types import Replica
+from brokers.domain.errors import OutcomeUnknown, RequestRejected
+from brokers.domain.types import Replica
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.framework.operations import runner
 from brokers.framework.operations.base import Plan

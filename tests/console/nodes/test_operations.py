@@ -11,9 +11,9 @@ import pytest
 from django.core.cache import cache
 from django.test import Client, override_settings
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.nodes import Process
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Queue, Replica
 from brokers.features.nodes.operations import membership
 from brokers.framework.operations import OPERATION_TYPES, cluster_checks, runner, worker
 from brokers.framework.operations.base import BackgroundOperation, Job, Plan, Step

@@ -11,7 +11,7 @@ from django.http import QueryDict
 from django.test import Client
 
 from brokers.adapters.interfaces.nodes import Process
-from brokers.adapters.types import ClusterUpdate, Queue, Replica
+from brokers.domain.types import ClusterUpdate, Queue, Replica
 from brokers.features.clusters.views.overview import OverviewPage
 from brokers.features.nodes.views.replicas import ReplicasPage
 from brokers.features.queues.views.lag import Lag

@@ -9,15 +9,15 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.health import Health, Link
 from brokers.adapters.interfaces.administration import VHost
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
-from brokers.adapters.types import ResourceOwner, Restriction
+from brokers.domain.health import Health, Link
+from brokers.domain.types import ResourceOwner, Restriction
 from brokers.features.moves.planning import byte_limit_refusal
 from brokers.framework.live.state import State
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui.form_values import format_exact_size, parse_size
 from brokers.models import Cluster
-from brokers.permissions.permission_scope import Scope
 from monitoring.models import Alert
 from mqconsole.api.views import NodeDetail
 from tests.console.alerts.test_evaluation import Clock

@@ -17,8 +17,8 @@ from django.conf import settings as django_settings
 from django.db import connection, transaction
 from django.utils import timezone
 
-from brokers.db import leases
-from brokers.network import safe_http
+from brokers.framework.db import leases
+from brokers.system.network import safe_http
 from monitoring import heartbeats
 from monitoring.models import Alert, AlertChange, Channel, Delivery, Notification, Route
 from monitoring.notifications import chat_process, outbox, sender, webhook

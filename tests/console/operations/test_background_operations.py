@@ -17,9 +17,9 @@ from django.core.management.base import BaseCommand
 from django.utils import timezone
 
 from brokers import models
-from brokers.adapters.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.db import leases
+from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
+from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
@@ -104,7 +104,7 @@ def refresh(operation: Operation) -> Operation:
 def test_lease_of_a_dead_process_is_taken_over_immediately(
     operation: Operation, operation_type: CountingOperation
 ) -> None:
-    code = "import django; django.setup(); from brokers.db import leases; print(leases.new_token())"
+    code = "import django; django.setup(); from brokers.framework.db import leases; print(leases.new_token())"
     process = subprocess.run(
         [sys.executable, "-c", code],
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "mqconsole.settings"},

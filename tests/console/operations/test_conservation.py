@@ -9,7 +9,7 @@ import pytest
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.operations.conservation import CountComparison, Transfer, preflight, reconcile
 
 

@@ -10,7 +10,7 @@ import pytest
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.conservation import (
     Transfer,
@@ -19,8 +19,8 @@ from brokers.framework.operations.conservation import (
     preflight,
     reconcile,
 )
+from brokers.framework.permissions.authorization import READ
 from brokers.models import Cluster
-from brokers.permissions.authorization import READ
 from tests.console.operations.test_conservation import behavior, queue
 
 DAY_MS = 86_400_000

@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 
-from brokers.adapters.errors import ClusterUnavailable, RequestRejected
+from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.framework.operations import OPERATION_TYPES, runner, verification
 from brokers.framework.operations.conservation import MessageTransfer

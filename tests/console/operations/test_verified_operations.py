@@ -11,11 +11,11 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
-from brokers.adapters.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import DeliveryGate, LeadershipTransfer, QueueKey, Replica
 from brokers.features.nodes.operations import leadership, maintenance
 from brokers.framework.operations import OPERATION_TYPES, bulk, cluster_checks, runner, worker
 from brokers.framework.operations.base import PreconditionFailed, with_secret

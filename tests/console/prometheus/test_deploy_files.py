@@ -17,7 +17,7 @@ from django.test import Client
 from django.urls import reverse
 from prometheus_client.parser import text_string_to_metric_families
 
-from brokers.adapters.health import Health
+from brokers.domain.health import Health
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts.rules.defaults import BUILTIN_RULES

@@ -16,7 +16,7 @@ from django.utils import timezone
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics
 from prometheus_client.parser import text_string_to_metric_families
 
-from brokers.adapters.types import DeliveryGate, Replica
+from brokers.domain.types import DeliveryGate, Replica
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats
 from monitoring.prometheus import endpoints

@@ -9,8 +9,8 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.errors import ClusterUnavailable, NotFound, RequestRejected
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.features.queues.operations import Purge
 from brokers.framework.operations import worker
 from brokers.framework.operations.base import Job

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate
 from brokers.backup_storage.errors import BackupError
+from brokers.domain.types import CONSOLE_VHOST, ClusterUpdate
 from brokers.features.backups.renaming import Renaming
 from brokers.framework.live import placement
 from brokers.framework.live.state import State

@@ -20,7 +20,7 @@ from brokers.adapters.interfaces.topology import (
     ResourceKind,
     Setting,
 )
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from brokers.features.queues.views.lag import Lag, LagPage, growth_rate
 from brokers.features.queues.views.pages import QueuesPage
 from brokers.framework.live.history import RecentSamples, Sample

@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from brokers.adapters.control.traffic_control import MessageGroup, MessageGroups
 from brokers.adapters.rabbitmq.unsupported import UNSUPPORTED_REASONS
-from brokers.adapters.types import DeliveryGate
+from brokers.domain.types import DeliveryGate
 from brokers.features.moves.planning import move_refusal
 from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.framework.operations.base import Plan

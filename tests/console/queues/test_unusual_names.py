@@ -11,12 +11,12 @@ from django.test import Client
 from django.urls import resolve, reverse
 from django.utils import timezone
 
-from brokers.adapters.types import LeaderChange
+from brokers.domain.types import LeaderChange
 from brokers.features.queues.operations import Purge
 from brokers.framework.live.page import RecentActivity
 from brokers.framework.operations.runner import confirm, run
+from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import BackupQueue, Cluster, Event, Operation
-from brokers.permissions.permission_scope import Scope
 from brokers.text.csv_export import csv_lines
 from monitoring import heartbeats
 from monitoring.alerts import evaluation

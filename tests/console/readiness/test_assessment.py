@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from brokers.features.readiness.assessment import Answer, assess, rank_fixes
 from brokers.features.readiness.facts import Copy, Evidence, Facts, Place
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from brokers import hardware
 from brokers.backup_storage.errors import BackupError
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.features.backups import deletion, schedule
@@ -21,6 +20,7 @@ from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.facts import Place
 from brokers.features.readiness.locations import Locator
 from brokers.models import Backup, BackupSchedule, Cluster, Operation
+from brokers.system import hardware
 from monitoring.timeseries.backups import backup_metrics
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.fakes.content import FakeContent, run_to_success

@@ -12,7 +12,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from brokers.db import batches
+from brokers.framework.db import batches
 from brokers.models import BackupSchedule, Cluster, Event
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Notification
 from monitoring.notifications import outbox

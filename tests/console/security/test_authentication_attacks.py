@@ -22,8 +22,8 @@ from django.test import Client, RequestFactory
 from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
-from brokers.db.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
 from brokers.features.backups.console_database import write_copy
+from brokers.framework.db.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
 from brokers.models import Cluster, Operation
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.client_ip import client_address

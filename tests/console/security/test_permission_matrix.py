@@ -16,9 +16,9 @@ from django.http import HttpResponseForbidden
 from django.test import Client
 from django.urls import URLPattern
 
+from brokers.framework.permissions.authorization import MANAGE, OPERATE
 from brokers.framework.ui.base import PageView
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import MANAGE, OPERATE
 from monitoring.alerts.views.active import CHANGE_RULES
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.accounts.roles import HANDLE_ALERTS

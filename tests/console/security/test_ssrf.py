@@ -20,8 +20,8 @@ from django.urls import reverse
 
 from brokers.adapters.rabbitmq import connection_test
 from brokers.models import Cluster
-from brokers.network import safe_http
-from brokers.network.safe_http import AddressRefused, RequestFailed
+from brokers.system.network import safe_http
+from brokers.system.network.safe_http import AddressRefused, RequestFailed
 
 INTERNAL_ADDRESSES = [
     "127.0.0.1", "127.8.8.8", "0.0.0.0",  # noqa: S104  nothing is bound to it

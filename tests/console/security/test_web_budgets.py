@@ -14,7 +14,7 @@ from django.test import AsyncRequestFactory, Client, RequestFactory
 from django.utils import timezone
 
 from brokers.framework.ui.downloads import lines_download
-from brokers.network.fair_budget import FairBudget, FairSemaphore
+from brokers.system.network.fair_budget import FairBudget, FairSemaphore
 from mqconsole import web_budgets
 from mqconsole.accounts.models import ApiToken, User
 from mqconsole.asgi import RequestHandler

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from brokers.adapters.interfaces.content import BatchPosition, SourceKey
+from brokers.domain.content import BatchPosition, SourceKey
 from brokers.embedded.engine.core.amqp.properties import HEADER as HEADER_STRUCT
 from brokers.embedded.engine.core.messages.blocks import BlockReader, MessageBlock
 from brokers.embedded.engine.core.queue.entries import message_prefix

@@ -13,9 +13,9 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers import trace_context
 from brokers.embedded.engine.safe_log import LineFormatter
 from brokers.models import Cluster
+from brokers.system import trace_context
 from mqconsole.audit.models import Event
 from mqconsole.telemetry.logs import JsonFormatter
 from tests.console.fakes.cluster import FakeCluster

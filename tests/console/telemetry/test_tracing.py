@@ -17,14 +17,14 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
 )
 
-from brokers import trace_context
-from brokers.adapters.errors import ClusterError, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster as Port
+from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.ui.operation_dialog import plan_fingerprint
 from brokers.models import Cluster, Operation
+from brokers.system import trace_context
 from brokers.tasks import resume_operations, run_operation
 from mqconsole.celery import app
 from mqconsole.telemetry import tracing

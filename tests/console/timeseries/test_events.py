@@ -11,7 +11,7 @@ from django.test import Client
 from django.utils import translation
 
 from brokers.adapters.interfaces.clients import ClientAction
-from brokers.adapters.types import LeaderChange
+from brokers.domain.types import LeaderChange
 from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
 from brokers.models import Cluster, Event
 from monitoring.timeseries.collector import events

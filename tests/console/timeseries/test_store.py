@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.models import Backup, BackupSchedule, Cluster
 from monitoring.models import Block, Collection, Series
 from monitoring.timeseries import backups, store

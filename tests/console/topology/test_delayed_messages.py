@@ -7,8 +7,8 @@ import time
 import pytest
 from django.test import Client
 
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow
+from brokers.domain.content import DELAYED, SourceKey
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm

@@ -10,8 +10,8 @@ import pytest
 from django.test import Client
 
 from brokers.adapters.embedded.shovels import EmbeddedShovels
-from brokers.adapters.health import Endpoint, Health, Link, find_local_vhost
 from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.domain.health import Endpoint, Health, Link, find_local_vhost
 from brokers.embedded.engine.control.definition_rows import PolicyRow
 from brokers.embedded.engine.control.link_rows import LinkEnd, LinkRow, LinkState
 from brokers.embedded.engine.core.links.definitions import parse_uris

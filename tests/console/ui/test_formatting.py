@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate
 from brokers.framework.live import charts
 from brokers.framework.live.history import SAMPLE_INTERVAL_S, WINDOW_S, RecentSamples, Sample
 from brokers.framework.live.state import State

@@ -10,7 +10,7 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 
-from brokers.adapters.types import LeaderChange, Node, Replica
+from brokers.domain.types import LeaderChange, Node, Replica
 from brokers.models import Cluster, Event, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 

@@ -13,7 +13,7 @@ from django.test import Client
 from django.utils.translation import override
 
 from brokers.adapters.embedded.texts import translatable
-from brokers.adapters.errors import RequestRejected
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.features.operation_log.views import filter_operations

@@ -10,7 +10,7 @@ import pytest
 from django.http import Http404
 from django.utils import timezone
 
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.page import Context, Page, Part, Renderer
 from brokers.framework.live.state import Delta, State, merge
 from brokers.framework.ui.base import resolve_live_page

@@ -12,10 +12,10 @@ from typing import Self
 
 from brokers.adapters.control.logs import Logs
 from brokers.adapters.embedded.content import EmbeddedContent
-from brokers.adapters.errors import ClusterUnavailable, NotFound
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.errors import StoreFailed, StoreUnavailable
 from brokers.backup_storage.store import Store
+from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.queue.following import LogHead, ReadPosition

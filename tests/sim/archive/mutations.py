@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from brokers.archiver import writer
 from brokers.backup_storage.archive import coverage, manifest_writer, recovery, scan
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.store import Store
-from brokers.embedded.archiver import writer
 from brokers.embedded.engine.node.queues import replicas
 from tests.sim.system.machine import patch_attributes
 

@@ -11,16 +11,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import cast
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.backup_storage.archive import base_snapshots, coverage, manifest_writer, scan
+from brokers.archiver import base_snapshots, retention, writer
+from brokers.backup_storage.archive import coverage, manifest_writer, scan
 from brokers.backup_storage.archive import store as archive_store
 from brokers.backup_storage.archive.manifest import create_archive
 from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore, Fence
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver import retention, writer
+from brokers.domain.errors import ClusterError
 from brokers.embedded.engine.management import log_source
 from tests.recovery import recover_contents
 from tests.sim.archive.environment import Executor, FaultyStore, Killed, Source

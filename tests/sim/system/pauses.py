@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.core.amqp import methods
-from brokers.environment import env
+from brokers.system.environment import env
 from tests.sim.system.clients import Arguments, Client, ConnectionClosed
 from tests.sim.system.loop import Loop, Process
 from tests.sim.system.machine import patch_attributes

@@ -9,15 +9,15 @@ from typing import Any, Final
 import pytest
 
 from brokers.adapters.embedded.administration import EmbeddedAdministration
-from brokers.adapters.errors import (
+from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
+from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.domain.errors import (
     ClusterError,
     NotFound,
     OutcomeUnknown,
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
-from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control import api
 
 VHOST: Final = ".."

@@ -11,7 +11,7 @@ from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.rabbitmq.policy_resolution import RabbitMQPolicyMatcher
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 
 ORDERS = Queue("/", "orders", messages=5600, ready=5500, unacked=100, bytes=1_100_000, oldest_age=120.0)
 

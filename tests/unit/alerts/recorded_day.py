@@ -13,7 +13,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from monitoring.timeseries.buckets import Points
 from monitoring.timeseries.live import queue_values
 

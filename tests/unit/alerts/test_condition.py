@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from brokers.patterns.wildcards import literal_names, matcher
+from brokers.text.patterns.wildcards import literal_names, matcher
 from monitoring.alerts.rules.condition import (
     NEVER,
     fit_trend,

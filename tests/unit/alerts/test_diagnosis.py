@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import pytest
 
-from brokers.adapters.types import DiscardReason, Queue
+from brokers.domain.types import DiscardReason, Queue
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
 from brokers.embedded.engine.control.rows import Consumer, Percentiles
 from monitoring.diagnosis.causes import Diagnosis, History, diagnose

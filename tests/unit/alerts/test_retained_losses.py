@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from monitoring.timeseries.collector.losses import RETENTION_S, RetainedLosses
 from monitoring.timeseries.subject import Subject
 

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import zstandard
 
-from brokers.adapters.entries import BlockReader, MessageBlock
 from brokers.backup_storage import parts
 from brokers.backup_storage.archive.manifest import ArchivedLogStart, Round
 from brokers.backup_storage.errors import BackupError
@@ -28,6 +27,7 @@ from brokers.backup_storage.manifest import (
 from brokers.backup_storage.parts import MessageDigest
 from brokers.backup_storage.reader import BackupReader, regroup_blocks
 from brokers.backup_storage.store import Store
+from brokers.domain.entries import BlockReader, MessageBlock
 
 NAME = "local-20260101-000000-abcd"
 

@@ -7,11 +7,12 @@ from typing import Any, cast
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import DELAYED, Content, DelayedExchange, OpenedQueue, SourceKey
-from brokers.adapters.types import ClusterUpdate, Queue, Replica
+from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.selection import BackupScope
+from brokers.domain.content import DELAYED, DelayedExchange, OpenedQueue, SourceKey
+from brokers.domain.errors import ClusterUnavailable, RequestRejected
+from brokers.domain.types import ClusterUpdate, Queue, Replica
 from brokers.features.backups import consistent_cut as module
 from brokers.features.backups.consistent_cut import ConsistentCut, take_consistent_cut
 

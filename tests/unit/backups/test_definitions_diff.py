@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.definition_items import Item, format_items
+from brokers.domain.definition_items import Item, format_items
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.interfaces.content import DELAYED
 from brokers.backup_storage.errors import BackupError
+from brokers.domain.content import DELAYED
 from brokers.features.backups.renaming import Renaming, parse_lines, parse_rule
 
 DEFINITIONS: dict[str, list[dict[str, Any]]] = {

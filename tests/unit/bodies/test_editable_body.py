@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from brokers.adapters.amqp.client import strip_foreign_user_id
-from brokers.bodies.editable_body import EditableBody
-from brokers.bodies.json_text import highlight_json, indent_json
-from brokers.bodies.message_body import Body, decode_bodies
-from brokers.content_encoding import ContentEncoding
 from brokers.embedded.engine.control.republishing import apply_edit
 from brokers.embedded.engine.core.amqp.properties import HEADER, HEADERS, USER_ID, decode_properties
 from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.features.topology.views.pages import parse_headers
+from brokers.text.bodies.editable_body import EditableBody
+from brokers.text.bodies.json_text import highlight_json, indent_json
+from brokers.text.bodies.message_body import Body, decode_bodies
+from brokers.text.content_encoding import ContentEncoding
 from tests.unit.bodies.test_message_body import as_protobuf
 
 DOCUMENT = r'{"a":19.90,"a":12345678901234567.89,"b":[1E400,-0,{ },"\u00eb\/<b>\",:"]}'

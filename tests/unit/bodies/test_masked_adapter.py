@@ -14,8 +14,6 @@ import pytest
 
 from brokers.adapters import masked
 from brokers.adapters.interfaces.messages import Message, body_of
-from brokers.bodies.masking import MASK, Mask
-from brokers.bodies.message_body import Body, DecodedBody, decode_bodies
 from brokers.embedded.engine.control.dead_letter_causes import cause_from_headers, group_by_cause
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.table import encode_field
@@ -24,6 +22,8 @@ from brokers.embedded.engine.core.messages.table_values import to_json
 from brokers.embedded.engine.core.mqtt.messages import to_header
 from brokers.embedded.engine.core.mqtt.packets import Property
 from brokers.embedded.engine.core.stomp.headers import to_content_header
+from brokers.text.bodies.masking import MASK, Mask
+from brokers.text.bodies.message_body import Body, DecodedBody, decode_bodies
 from tests.unit.bodies.test_masking import CARD, RULES
 
 QUEUE = "/", "q"

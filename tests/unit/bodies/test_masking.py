@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from brokers.bodies.masking import MASK, Mask, parse_path
+from brokers.text.bodies.masking import MASK, Mask, parse_path
 
 CARD = "4929173355867701"
 RULES = Mask(

@@ -17,9 +17,9 @@ import pytest
 import zstandard
 from google.protobuf import descriptor_pb2
 
-from brokers.bodies.bounded_json import MAX_CHARS
-from brokers.bodies.message_body import Body, DecodedBody, Schema, decode_bodies, validate_schema
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.text.bodies.bounded_json import MAX_CHARS
+from brokers.text.bodies.message_body import Body, DecodedBody, Schema, decode_bodies, validate_schema
 from tests.timeouts import WAIT_TIMEOUT_S
 
 ORDER = {"id": 7, "who": "Zoë"}
@@ -159,7 +159,7 @@ def test_resource_exhaustion_does_not_affect_other_bodies() -> None:
 def test_decoder_that_waits_does_not_affect_other_bodies() -> None:
     script = (
         "import signal\n"
-        "from brokers.bodies import schema_process\n"
+        "from brokers.text.bodies import schema_process\n"
         "schema_process.REQUEST_TIMEOUT_S = 0.05\n"
         "schema_process._DECODERS['avro'] = lambda request: signal.pause()\n"
         "schema_process.main()"

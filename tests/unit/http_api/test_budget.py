@@ -37,7 +37,7 @@ from brokers.embedded.http_api.prometheus.app import MetricsApp
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.resources.policies import PolicyBody
 from brokers.embedded.http_api.server.connection import HttpConnection, server_config
-from brokers.network.fair_budget import FairBudget, FairSemaphore
+from brokers.system.network.fair_budget import FairBudget, FairSemaphore
 from tests.timeouts import WAIT_TIMEOUT_S
 
 PUBLISH = "POST /api/exchanges/%2F/events/publish"

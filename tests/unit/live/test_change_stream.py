@@ -8,9 +8,9 @@ from queue import SimpleQueue
 
 import pytest
 
-from brokers.adapters.types import CONSOLE_VHOST, ClusterUpdate, Queue
+from brokers.domain.types import CONSOLE_VHOST, ClusterUpdate, Queue
 from brokers.framework.live.state import State
-from brokers.network import change_stream
+from brokers.system.network import change_stream
 from tests.timeouts import WAIT_TIMEOUT_S
 
 

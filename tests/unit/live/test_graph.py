@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from brokers.adapters.interfaces.topology import Binding, ExchangeRow, ResourceKind
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from brokers.framework.live import topology_graph
 from brokers.framework.live.graph import Edge, Graph, Vertex, VertexKey, connected_to, lay_out
 

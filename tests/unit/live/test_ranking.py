@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from brokers.adapters.types import ClusterUpdate, Queue
+from brokers.domain.types import ClusterUpdate, Queue
 from brokers.framework.live.ranking import QueueFilter, Sort
 from brokers.framework.live.state import CHANGE_LOG_LENGTH, State
 

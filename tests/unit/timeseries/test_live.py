@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from brokers.adapters.types import Node, Queue, Replica
+from brokers.domain.types import Node, Queue, Replica
 from monitoring.timeseries.live import compute_metrics, limit_ratio_of, node_values, queue_values
 from monitoring.timeseries.metric import METRICS
 from monitoring.timeseries.subject import Subject

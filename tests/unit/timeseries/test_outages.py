@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.types import Queue
+from brokers.domain.types import Queue
 from monitoring.timeseries.collector.outages import OutageTracker
 from tests.console.fakes.cluster import node, queue
 

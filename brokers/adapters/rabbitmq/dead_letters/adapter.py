@@ -21,7 +21,6 @@ from typing import Any, ClassVar, Final, Protocol
 from brokers.adapters.amqp.amqp10 import UnconvertibleMessage
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.rows import Row, as_table
-from brokers.adapters.errors import ClusterError, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.dead_letters import (
     END_POSITION,
     BatchResult,
@@ -44,7 +43,8 @@ from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
 from brokers.adapters.rabbitmq.dead_letters.summary import CachedSummary, SummaryCache, summarize_dead_letters
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.republishing import ClientPublisher, describe_stop
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import QueueKey
 
 BATCH_BYTES: Final = 4 << 20
 """The approximate total body size of one batch."""

@@ -16,8 +16,8 @@ from typing import Final
 from django.utils.crypto import salted_hmac
 
 from brokers.adapters.amqp.client import DeliveredMessage
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import END_POSITION, WHOLE_MESSAGE_BYTES
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.control.dead_letter_causes import Cause, cause_details, cause_from_headers
 from brokers.embedded.engine.control.message_codec import message_to_json, wire_headers_of
 from brokers.embedded.engine.control.message_rows import Message

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient, InvalidMessage
-from brokers.adapters.errors import (
+from brokers.adapters.interfaces.dead_letters import RedriveTarget, edited_properties
+from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, UnackedMessage
+from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
+from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
     OutcomeUnknown,
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.adapters.interfaces.dead_letters import RedriveTarget, edited_properties
-from brokers.adapters.rabbitmq.dead_letters.identity import DELIVERY_COUNT_HEADERS, UnackedMessage
-from brokers.adapters.republishing import Alteration, ClientPublisher, properties_of
 from brokers.embedded.engine.control.dead_letter_causes import LastDeath, last_death
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.republishing import (

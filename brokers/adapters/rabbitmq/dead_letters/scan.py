@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.dead_letters import MessageSelector
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd, UnackedMessage, encode_redrive_id_header
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.core.messages.search import MessageSearch
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap
 from brokers.text.translatable import gettext as _

@@ -10,7 +10,7 @@ from typing import Final
 from brokers.adapters.interfaces.dead_letters import DeadLetterSummary
 from brokers.adapters.rabbitmq.consume import QueueReader
 from brokers.adapters.rabbitmq.dead_letters.identity import QueueEnd
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control.dead_letter_causes import Cause, group_by_cause, update_exceptions
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 

@@ -12,7 +12,7 @@ from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api, app_requests, protocol
 from brokers.embedded.engine.control.app_requests import Action, AppRequest
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 def _send(cli: Invocation, action: Action, target: str = "") -> None:

@@ -23,8 +23,8 @@ from brokers.embedded.engine.plugins import (
     affects_authentication,
     protocols_of,
 )
-from brokers.environment import env
-from brokers.patterns.regex import PatternError, Regex
+from brokers.system.environment import env
+from brokers.text.patterns.regex import PatternError, Regex
 
 _PLUGINS_USAGE: Final = "<plugin> [<plugin> ...] [--offline] [--online]"
 _ALL_PLUGINS: Final = sorted((*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS))

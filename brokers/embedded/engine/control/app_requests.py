@@ -16,7 +16,7 @@ from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
 from brokers.embedded.engine.control.protocol import APP_METHOD, unavailable, validate
 from brokers.embedded.engine.hosts import MAX_PORT
-from brokers.environment import env
+from brokers.system.environment import env
 
 DEFAULT_PORT: Final = 4369
 STOP_TIMEOUT_S: Final = 30.0

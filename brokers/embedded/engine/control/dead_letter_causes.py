@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from typing import NamedTuple
 
-from brokers.content_encoding import ContentEncoding, DecompressionError
 from brokers.embedded.engine.control.celery_tasks import task_name
 from brokers.embedded.engine.control.error_headers import recorded_failure
 from brokers.embedded.engine.control.message_rows import Bucket, DeadLetterGroup, DeadLetterSummary
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
+from brokers.text.content_encoding import ContentEncoding, DecompressionError
 
 EXCEPTION_HEADERS = (
     "x-exception-message",  # Spring

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.metadata.global_parameters import CLUSTER_ID
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE, SHOVEL, UPSTREAM, default_vhost
 from brokers.embedded.engine.core.metadata.topology import DEFAULT_EXCHANGE, RESERVED_PREFIX
 from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPE
-from brokers.environment import env
+from brokers.system.environment import env
 
 Row = Mapping[str, Any]
 Definitions = Mapping[str, Sequence[Row]]

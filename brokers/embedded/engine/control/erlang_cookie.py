@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from brokers.environment import Environment, env
+from brokers.system.environment import Environment, env
 
 _ARGUMENT_VARIABLES: Final = (
     "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",

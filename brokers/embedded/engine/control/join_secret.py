@@ -18,7 +18,7 @@ from typing import Any, Final
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.control.erlang_cookie import read_cookie
 from brokers.embedded.engine.control.protocol import auth_failed
-from brokers.environment import env
+from brokers.system.environment import env
 
 MIN_SECRET_LENGTH: Final = 16
 RELOAD_INTERVAL_S: Final = 2.0

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 
 from msgspec import Meta
 
-from brokers.patterns.wildcards import search_matcher
+from brokers.text.patterns.wildcards import search_matcher
 
 Row = TypeVar("Row")
 

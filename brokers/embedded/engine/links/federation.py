@@ -47,7 +47,7 @@ from brokers.embedded.engine.core.queue.arguments import STREAM
 from brokers.embedded.engine.links.client import Client
 from brokers.embedded.engine.links.link import Link, LinkSpec, SourceInUse
 from brokers.embedded.engine.node.pacing import Pacer
-from brokers.patterns.regex import compile_stored
+from brokers.text.patterns.regex import compile_stored
 
 MAX_LINKS_PER_VHOST: Final = 20_000
 """Maximum federation links per virtual host. Each federated resource needs one for each upstream."""

@@ -37,7 +37,7 @@ from brokers.embedded.engine.node.listeners.publish_router import IMPERSONATOR
 from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.resolver import Lookups, connect_first, resolve
-from brokers.tls import create_client_context
+from brokers.system.tls import create_client_context
 
 CONNECT_TIMEOUT_MS: Final = 10_000
 DIAL_INTERVAL_S: Final = 0.002

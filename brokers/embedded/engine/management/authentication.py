@@ -15,7 +15,7 @@ from brokers.embedded.engine.control.protocol import ControlError, access_refuse
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.accounts import Account
 from brokers.embedded.engine.management.base import ManagementApi
-from brokers.environment import env
+from brokers.system.environment import env
 
 MAX_CONCURRENT_VHOST_CHECKS: Final = 8
 VHOST_CHECKS_TIMEOUT_S: Final = 10.0

@@ -33,7 +33,7 @@ from brokers.embedded.engine.core.metadata.state import MetadataState
 from brokers.embedded.engine.core.mqtt.topics import is_session_queue
 from brokers.embedded.engine.management.definitions import export_complete, has_topology
 from brokers.embedded.engine.node.pacing import Pacer
-from brokers.environment import env
+from brokers.system.environment import env
 
 TOPOLOGY_SECTIONS: Final = ("exchanges", "queues", "bindings")
 """The sections whose existing items are never overwritten, as in RabbitMQ."""

@@ -22,7 +22,7 @@ from brokers.embedded.engine.management.traffic_control import parse_pause
 from brokers.embedded.engine.node.cluster.internal_vhost import check_call
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess, Warn, import_document
 from brokers.embedded.engine.node.cluster.rpc import to_control_error
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 class DryRun(DefinitionsApi):

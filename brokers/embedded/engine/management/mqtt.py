@@ -33,7 +33,7 @@ from brokers.embedded.engine.management.publisher import ConfirmedPublisher
 from brokers.embedded.engine.management.redrive import check_leader
 from brokers.embedded.engine.node.cluster.rpc import queue_of
 from brokers.embedded.engine.node.pacing import Pacer
-from brokers.patterns.wildcards import search_matcher
+from brokers.text.patterns.wildcards import search_matcher
 
 MAX_COPIED_BYTES = 256 << 10
 MAX_COPIED_MESSAGES = 128

@@ -28,7 +28,7 @@ from brokers.embedded.engine.node.cluster.draining import Draining
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.engine.node.queues.replicas import TransientReplica
-from brokers.hardware import machine_boot_id
+from brokers.system.hardware import machine_boot_id
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.placement import SlowDiskDetector

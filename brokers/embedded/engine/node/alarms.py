@@ -14,11 +14,11 @@ import os
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from brokers.allocator import trim_heap
 from brokers.embedded.engine.node.cluster.peers import REPLY
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase
 from brokers.embedded.engine.node.site_guard import LAG_EXCEEDED
+from brokers.system.allocator import trim_heap
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.limits import PublishFlowControl

@@ -12,7 +12,7 @@ from typing import Final
 
 from brokers.embedded.engine.control.clock_skew import PeerClocks
 from brokers.embedded.engine.storage.sync_marker import CLOCK_SLOT, SyncMarker
-from brokers.hardware import machine_boot_id
+from brokers.system.hardware import machine_boot_id
 
 RATE_SCALE: Final = 10_000
 MAX_SLEW: Final = 100

@@ -6,7 +6,7 @@ import gc
 import sys
 from typing import Final
 
-from brokers.allocator import trim_heap
+from brokers.system.allocator import trim_heap
 
 RECLAIM_INTERVAL_S: Final = 60.0
 MIN_GROWTH_BLOCKS: Final = 5_000

@@ -7,7 +7,7 @@ import secrets
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.join_secret import JoinSecret
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 class LocalNode:

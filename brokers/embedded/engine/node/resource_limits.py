@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES
-from brokers.environment import env
+from brokers.system.environment import env
 
 MEMORY_HIGH_WATERMARK: Final = 0.4
 """Fraction of the machine's memory that its nodes may use together (RabbitMQ's vm_memory_high_watermark)."""

@@ -22,7 +22,7 @@ from brokers.embedded.engine.rabbitmq_conf.sources import Sources, read_sources
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
 from brokers.embedded.engine.rabbitmq_conf.unsupported import UNSUPPORTED
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 APPLIED: Final = "MQ_CONFIG_APPLIED"
 _PROMETHEUS_PORT: Final = "MQ_PROMETHEUS_PORT"

@@ -14,7 +14,7 @@ from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, FOUNDING_FORMAT_FI
 from brokers.embedded.engine.hosts import wildcard_addresses
 from brokers.embedded.engine.rabbitmq_conf.rules import join
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 ORIGIN: Final = "image default"
 _DATA_DIR_VARIABLES: Final = frozenset({"RABBITMQ_MNESIA_BASE", "RABBITMQ_MNESIA_DIR"})

@@ -11,7 +11,7 @@ from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.hosts import wildcard_addresses
 from brokers.embedded.engine.rabbitmq_conf import syntax
 from brokers.embedded.engine.rabbitmq_conf.syntax import Converter, Entry
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from typing import Final
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.rabbitmq_conf import erlang_arguments, erlang_terms, syntax
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 ENVIRONMENT_KEYS: Final = {
     "RABBITMQ_DEFAULT_USER": "default_user",

@@ -11,7 +11,6 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 from typing import NamedTuple
 
-from brokers.directories import create_directory
 from brokers.embedded.engine.core.raft.records import Entry, GroupImage, Record, Snapshot
 from brokers.embedded.engine.storage import format as fmt
 from brokers.embedded.engine.storage.batch import Item, control_record, item_size
@@ -32,7 +31,8 @@ from brokers.embedded.engine.storage.search import search_entries
 from brokers.embedded.engine.storage.segment import Segment
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position
 from brokers.embedded.engine.storage.writer import Writer, WriteRequest
-from brokers.hardware import disk_name
+from brokers.system.directories import create_directory
+from brokers.system.hardware import disk_name
 
 
 class LogStats(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Final
 
 from starlette.responses import HTMLResponse
 
-from brokers.environment import env
+from brokers.system.environment import env
 
 REFRESH_INTERVAL_S: Final = 2
 

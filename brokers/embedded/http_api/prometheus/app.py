@@ -24,7 +24,7 @@ from brokers.embedded.http_api.budget import (
 from brokers.embedded.http_api.gateway import Gateway, RequestAbandoned, RequestGateway
 from brokers.embedded.http_api.prometheus.exposition import Exposition
 from brokers.embedded.http_api.prometheus.scrape import NodeExporter
-from brokers.network.fair_budget import BudgetExceeded
+from brokers.system.network.fair_budget import BudgetExceeded
 
 _ALLOW: Final = {"allow": "HEAD, GET, OPTIONS"}
 

@@ -14,7 +14,7 @@ from brokers.embedded.engine.node.listeners.addresses import parse_listen_addres
 from brokers.embedded.engine.node.listeners.protocol_ports import local_ports
 from brokers.embedded.engine.node.listeners.tls import VERSIONS, TlsSettings, verify_mode
 from brokers.embedded.http_api.console.upstream import ConsoleAddress
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 PROMETHEUS_OFFSET: Final = 10_020
 PORT_CONFLICT_OFFSET: Final = 1000

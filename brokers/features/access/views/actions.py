@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.administration import VHost
-from brokers.adapters.types import MAX_BYTES
+from brokers.domain.types import MAX_BYTES
 from brokers.features.access.operations import (
     LIMITS,
     MATCH_ALL_PATTERN,
@@ -40,7 +40,7 @@ from brokers.framework.ui.form_values import (
 )
 from brokers.framework.ui.operation_dialog import is_preview_request
 from brokers.framework.ui.settings_base import AccessControlView
-from brokers.patterns.regex import PatternError, Regex
+from brokers.text.patterns.regex import PatternError, Regex
 
 USER_TAGS: Final = ("administrator", "monitoring", "policymaker", "management", "impersonator")
 """RabbitMQ's built-in user tags."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from brokers.adapters.types import sum_stored_bytes
+from brokers.domain.types import sum_stored_bytes
 from brokers.framework.live.state import State
 from brokers.framework.ui.settings_base import BrokerSettingsPage
 

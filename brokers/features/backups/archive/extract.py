@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import TypeVar
 
-from brokers.adapters.entries import EXPORTED_PAUSE_FIELD, MessageBlock
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.errors import BackupError
@@ -20,6 +19,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import DEFINITIONS_FILE
 from brokers.backup_storage.parts import part_path, put_blocks, put_file, split_into_parts
 from brokers.backup_storage.store import Store
+from brokers.domain.entries import EXPORTED_PAUSE_FIELD, MessageBlock
 from brokers.features.backups.writer import finish
 from brokers.framework.generators import map_yields
 from brokers.models import Backup, BackupQueue

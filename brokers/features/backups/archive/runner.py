@@ -22,13 +22,13 @@ from django.utils import timezone
 
 from brokers.adapters import EMBEDDED
 from brokers.adapters.control.logs import ArchiveConfig, ArchiveState
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.archive.manifest import create_archive
 from brokers.backup_storage.archive.manifest_writer import load_segment, verify_archive_identity
 from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore, check_epoch
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
+from brokers.domain.errors import ClusterError
 from brokers.features.readiness.locations import store_warning
 from brokers.models import Archive, Cluster, DeletedQueue
 from brokers.text.translatable import deserialize, join_texts

@@ -13,7 +13,6 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.backup_storage.archive.coverage import Gap
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
@@ -23,6 +22,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, SkippedQueue, read_manifest, unavailable_queue_entry
 from brokers.backup_storage.selection import BackupScope, Selection, describe_selection
 from brokers.backup_storage.store import Store
+from brokers.domain.content import SourceKey
 from brokers.features.backups import console_database
 from brokers.features.backups.archive.extract import extract
 from brokers.features.backups.consistent_cut import list_sources
@@ -50,7 +50,7 @@ from brokers.framework.operations.cluster_checks import format_names, format_que
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
 from brokers.framework.operations.risks import Risk
-from brokers.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
+from brokers.framework.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.text import plurals
 from brokers.text.formatting import duration, format_utc, size
 from brokers.text.naming import queue_name

@@ -10,15 +10,15 @@ from itertools import chain
 from typing import Any, ClassVar, Final
 
 from brokers import models
-from brokers.adapters.definition_items import SESSION_QUEUE, is_own_cluster_id
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Definitions, SourceKey
-from brokers.adapters.types import Queue, QueueKey
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
 from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Definitions, SourceKey
+from brokers.domain.definition_items import SESSION_QUEUE, is_own_cluster_id
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.backups.message_loader import (
     BatchResult,
     RestoreCursor,
@@ -57,7 +57,7 @@ from brokers.framework.operations.conservation import CountComparison, MessageTr
 from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.risks import is_accepted, risk_refusal, risks_of_alterations
-from brokers.permissions.authorization import CLUSTER, Access
+from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.translatable import format_plural, gettext, gettext_lazy, ngettext

@@ -6,11 +6,11 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from brokers.adapters.entries import iter_content_headers
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, Alteration, ClientPublisher, properties_of
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import clip_blocks
 from brokers.backup_storage.reader import BackupReader
+from brokers.domain.entries import iter_content_headers
 from brokers.features.backups.message_loader import RestoreTarget
 
 

@@ -8,7 +8,9 @@ from typing import Any, Final
 
 from pydantic import Field
 
-from brokers.adapters.definition_items import (
+from brokers.adapters.interfaces.content import Content
+from brokers.backup_storage.manifest import SavedQueue
+from brokers.domain.definition_items import (
     UPSTREAM_SET,
     Definitions,
     Item,
@@ -19,9 +21,7 @@ from brokers.adapters.definition_items import (
     items_of,
     match_session,
 )
-from brokers.adapters.entries import EXPORTED_PAUSE_FIELD
-from brokers.adapters.interfaces.content import Content
-from brokers.backup_storage.manifest import SavedQueue
+from brokers.domain.entries import EXPORTED_PAUSE_FIELD
 from brokers.features.backups.renaming import Renaming
 from brokers.features.backups.required_definitions import dependencies, destinations
 from brokers.framework.operations.parameters import (

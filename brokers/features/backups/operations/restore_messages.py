@@ -6,15 +6,15 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from brokers.adapters.definition_items import Definitions, Item, extract_policies, items_of
-from brokers.adapters.entries import collect_priorities
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import Priorities, QueueBehavior, behavior_of
-from brokers.adapters.types import Queue, QueueKey
 from brokers.backup_storage.parts import clip_blocks
 from brokers.backup_storage.reader import BackupReader
+from brokers.domain.content import MAX_POSITION, SourceKey
+from brokers.domain.definition_items import Definitions, Item, extract_policies, items_of
+from brokers.domain.entries import collect_priorities
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.backups.message_loader import RestoreTarget
 from brokers.features.backups.required_definitions import queue_from_definition, saved_arguments
 from brokers.framework.operations.conservation import (

@@ -10,7 +10,6 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import extract_policies
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.adapters.queue_behavior import behavior_of
@@ -19,6 +18,7 @@ from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovered_queue import RecoveredQueue
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.manifest import SavedQueue
+from brokers.domain.definition_items import extract_policies
 from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.operations.backup import (
     Recovery,

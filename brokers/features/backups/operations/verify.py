@@ -14,18 +14,19 @@ from django.utils import timezone
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import compare, format_items, is_own_cluster_id, items_of
 from brokers.adapters.embedded.scratch import scratch_cluster
-from brokers.adapters.entries import BlockReader, MessageBlock
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Content, Definitions, SourceKey
+from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import read_manifest
 from brokers.backup_storage.parts import MessageDigest
 from brokers.backup_storage.reader import BackupReader, regroup_blocks
 from brokers.backup_storage.store import Store
+from brokers.domain.content import Definitions, SourceKey
+from brokers.domain.definition_items import compare, format_items, is_own_cluster_id, items_of
+from brokers.domain.entries import BlockReader, MessageBlock
+from brokers.domain.errors import ClusterError
 from brokers.features.backups.message_loader import RestoreTarget, restore_messages
 from brokers.features.backups.operations.backup import (
     backs_up_history,
@@ -43,7 +44,7 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.framework.operations.parameters import Name, Parameters
-from brokers.permissions.authorization import Access
+from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext, gettext_lazy

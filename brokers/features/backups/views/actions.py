@@ -16,14 +16,14 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError
-from brokers.adapters.interfaces.content import SourceKey
-from brokers.adapters.types import Capability, Queue
 from brokers.backup_storage.archive.recovery import ArchiveReader
 from brokers.backup_storage.archive.store import ArchiveStore
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.selection import BackupScope, Selection, build_selection
 from brokers.backup_storage.store import Store
+from brokers.domain.content import SourceKey
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import Capability, Queue
 from brokers.features.backups.archive.runner import archive_keys
 from brokers.features.backups.consistent_cut import list_sources
 from brokers.features.backups.discovery import list_unregistered, read_manifests

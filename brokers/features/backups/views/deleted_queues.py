@@ -12,11 +12,11 @@ from django.utils.translation import gettext_lazy
 
 from brokers.features.backups.operations.restore_queue import RestoreQueue
 from brokers.framework.live.watcher import get_state
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import DeletedQueue
-from brokers.permissions.authorization import VIEW
 
 MAX_DELETIONS_LISTED: Final = 200
 

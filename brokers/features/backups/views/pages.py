@@ -15,10 +15,10 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError
 from brokers.backup_storage.archive.coverage import Gap
 from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
+from brokers.domain.errors import ClusterError
 from brokers.features.backups import console_database, schedule
 from brokers.features.backups.definitions_file import MAX_FILE_BYTES, import_definitions
 from brokers.features.backups.integrity import key_problem
@@ -33,12 +33,12 @@ from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER
+from brokers.framework.permissions.authorization import MANAGE, OPERATE, VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import cleaned_data
 from brokers.framework.ui.labels import as_sentence
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.models import Backup
-from brokers.permissions.authorization import MANAGE, OPERATE, VIEW
 
 MAX_BACKUPS_LISTED: Final = 100
 MAX_QUEUES_SHOWN: Final = 200

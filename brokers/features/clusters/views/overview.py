@@ -27,10 +27,10 @@ from brokers.framework.live import charts, placement
 from brokers.framework.live.page import Context, Page, Part, RecentActivity, Rows
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui import navigation
 from brokers.framework.ui.queue_filters import DELIVERY_PREDICATES
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,9 @@ from django.utils.translation import gettext as _
 from brokers.features.connections.views import AllConsumersPage, ChannelsPage, ConnectionsPage
 from brokers.features.queues.views.pages import QueuesPage
 from brokers.framework.live.page import Page
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.models import SavedView
-from brokers.permissions.authorization import VIEW
 
 LIST_PAGES: Final[dict[str, type[Page]]] = {
     "queues": QueuesPage,

@@ -20,23 +20,23 @@ from django.urls import reverse
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.retained import PREVIEW_BYTES, Message, OutcomeFilter
 from brokers.adapters.interfaces.topology import ExchangeRow
 from brokers.adapters.listing import Query, search_matcher
-from brokers.adapters.stream_gaps import describe_gaps
-from brokers.adapters.types import QueueKey
+from brokers.domain.errors import ClusterError
+from brokers.domain.stream_gaps import describe_gaps
+from brokers.domain.types import QueueKey
 from brokers.features.messages.views.traces import outcome_summary
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
 from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui import actions, navigation
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_search
 from brokers.framework.ui.message_display import with_previews
 from brokers.models import Event
-from brokers.permissions.authorization import VIEW
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 

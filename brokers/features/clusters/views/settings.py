@@ -10,13 +10,13 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils.translation import gettext as _
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.features.clusters.forms import ClusterForm
 from brokers.framework.live.state import State
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import Cluster
-from brokers.permissions.authorization import MANAGE
 
 
 class SettingsPage(BaseSettingsPage):

@@ -20,16 +20,14 @@ from django.utils import timezone
 
 from brokers import models
 from brokers.adapters.compat.definitions import for_rabbitmq
-from brokers.adapters.definition_items import mask_definitions, without_link_resources
-from brokers.adapters.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Definitions
 from brokers.adapters.interfaces.dead_letters import WHOLE_MESSAGE_BYTES, Message
 from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
-from brokers.bodies.masking import Mask
-from brokers.db.encrypted_fields import mask_secrets
+from brokers.domain.content import Definitions
+from brokers.domain.definition_items import mask_definitions, without_link_resources
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.features.dead_letters.operations import (
     SelectionParameters,
     message_selection,
@@ -37,6 +35,7 @@ from brokers.features.dead_letters.operations import (
     search_warnings,
 )
 from brokers.features.retention.operations import retention_period
+from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations.base import (
     BackgroundOperation,
     Job,
@@ -45,10 +44,11 @@ from brokers.framework.operations.base import (
     QueueOperation,
     Step,
 )
+from brokers.framework.permissions.authorization import SELECTED_QUEUES, Access
 from brokers.models import Operation
-from brokers.permissions.authorization import SELECTED_QUEUES, Access
 from brokers.signals import action_performed
 from brokers.text import plurals
+from brokers.text.bodies.masking import Mask
 from brokers.text.formatting import duration, size
 from brokers.text.translatable import format_plural, gettext_lazy, ngettext
 from brokers.text.translatable import gettext as _

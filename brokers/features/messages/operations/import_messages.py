@@ -12,8 +12,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.queue_behavior import behavior_of
-from brokers.adapters.types import Queue
 from brokers.backup_storage.reader import BackupReader
+from brokers.domain.types import Queue
 from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget, restore_messages
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
 from brokers.features.backups.operations.restore_messages import MAX_SCANNED_BYTES, priorities_of

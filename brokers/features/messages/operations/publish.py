@@ -8,11 +8,9 @@ from typing import Any, ClassVar, Final
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import QueueKey
-from brokers.bodies.editable_body import encode_text, encoding_of
-from brokers.bodies.masking import MASK
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -24,7 +22,9 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
 from brokers.framework.operations.routing_access import has_routing_headers
-from brokers.permissions.authorization import Access
+from brokers.framework.permissions.authorization import Access
+from brokers.text.bodies.editable_body import encode_text, encoding_of
+from brokers.text.bodies.masking import MASK
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop

@@ -12,19 +12,19 @@ from typing import Any, ClassVar, Final
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import (
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
+from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
+from brokers.adapters.interfaces.topology import ResourceKind
+from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
     NotFound,
     RequestRejected,
     TemporarilyUnavailable,
 )
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
-from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
-from brokers.adapters.interfaces.topology import ResourceKind
-from brokers.adapters.stream_gaps import describe_gaps
-from brokers.adapters.types import Queue
+from brokers.domain.stream_gaps import describe_gaps
+from brokers.domain.types import Queue
 from brokers.framework.operations.base import (
     WRITES_QUEUES,
     Job,
@@ -56,7 +56,7 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.risks import is_accepted, risks_of_alterations
 from brokers.framework.operations.search_gaps import describe_search_gaps
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.formatting import duration, size
 from brokers.text.translatable import gettext as _

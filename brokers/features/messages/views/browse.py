@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.dead_letters import END_POSITION, MessagePage, 
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.permissions.authorization import OPERATE
 from brokers.framework.ui.base import QueueView
 from brokers.framework.ui.downloads import body_download
 from brokers.framework.ui.form_values import definition_text, parse_position, parse_search
@@ -26,7 +27,6 @@ from brokers.framework.ui.message_display import (
     message_details,
     with_previews,
 )
-from brokers.permissions.authorization import OPERATE
 
 GET_MESSAGE_COUNT: Final = 20
 """The number of messages shown if browsing requeues them.

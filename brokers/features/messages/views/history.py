@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy
 
 from brokers.adapters.interfaces.messages import Message
 from brokers.adapters.interfaces.retained import OUTCOMES, History, HistoryNotEnabled, OutcomeFilter
-from brokers.adapters.stream_gaps import describe_gaps
+from brokers.domain.stream_gaps import describe_gaps
 from brokers.features.messages.operations.replay import (
     HISTORY_AGE_RANGE_S,
     HISTORY_BYTES_RANGE,

@@ -11,12 +11,12 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError
+from brokers.domain.errors import ClusterError
 from brokers.features.messages import uploads
 from brokers.features.messages.operations.import_messages import ImportMessages
+from brokers.framework.permissions.authorization import OPERATE
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.permissions.authorization import OPERATE
 from brokers.text.naming import queue_name
 
 TITLE: Final = gettext_lazy("Import messages into %s")

@@ -9,16 +9,16 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.messages import body_of
-from brokers.bodies.editable_body import MAX_TEXT_BYTES, EditableBody, encoding_of, normalize_newlines
+from brokers.domain.errors import ClusterError
 from brokers.features.messages.operations.publish import PublishMessage
 from brokers.features.messages.operations.replay import parse_headers
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.base import WRITES_CLUSTER
+from brokers.framework.permissions.authorization import Access, Requirement, Resource
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_position, parse_whole_number
 from brokers.framework.ui.queue_dialogs import QueueOperationView, parse_json_object
-from brokers.permissions.authorization import Access, Requirement, Resource
+from brokers.text.bodies.editable_body import MAX_TEXT_BYTES, EditableBody, encoding_of, normalize_newlines
 
 MAX_PAYLOAD_CHARS: Final = 256 * 1024
 TEXT_PROPERTIES: Final = (

@@ -15,8 +15,8 @@ from brokers.framework.live.page import AppendOnlyList, Context, Page
 from brokers.framework.live.state import State
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.search_gaps import describe_search_gaps
+from brokers.framework.permissions.authorization import CLUSTER, VIEW, Access
 from brokers.framework.ui.form_values import parse_search
-from brokers.permissions.authorization import CLUSTER, VIEW, Access
 
 
 class TailPage(Page):

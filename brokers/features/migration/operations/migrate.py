@@ -11,12 +11,12 @@ from typing import Any, ClassVar, Final, TypeVar
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import Item, definitions_of, format_items
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
-from brokers.adapters.types import Queue
+from brokers.domain.definition_items import Item, definitions_of, format_items
+from brokers.domain.errors import NotFound
+from brokers.domain.types import Queue
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts

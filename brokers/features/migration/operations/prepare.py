@@ -8,8 +8,8 @@ from typing import Any, Final
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.definition_items import SECTIONS, definitions_of, format_items
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.definition_items import SECTIONS, definitions_of, format_items
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import absent_items, missing_definitions
 from brokers.features.migration.state import PREPARE, MigrationState, embedded_row
@@ -23,7 +23,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Names, P, Parameters
-from brokers.permissions.authorization import Access, Resource
+from brokers.framework.permissions.authorization import Access, Resource
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts

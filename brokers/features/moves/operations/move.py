@@ -11,7 +11,12 @@ from typing import Any, ClassVar, Final, TypeVar
 from brokers import models
 from brokers.adapters.compat.definitions import has_max_bytes
 from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
-from brokers.adapters.definition_items import (
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
+from brokers.adapters.interfaces.topology import RESERVED_PREFIX
+from brokers.adapters.listing import all_rows
+from brokers.domain.content import Definitions
+from brokers.domain.definition_items import (
     Item,
     compare,
     extract_policies,
@@ -20,13 +25,8 @@ from brokers.adapters.definition_items import (
     items_of,
     short_name,
 )
-from brokers.adapters.errors import NotFound, RequestRejected
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import Definitions
-from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_move_objects
-from brokers.adapters.interfaces.topology import RESERVED_PREFIX
-from brokers.adapters.listing import all_rows
-from brokers.adapters.types import Queue
+from brokers.domain.errors import NotFound, RequestRejected
+from brokers.domain.types import Queue
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
@@ -78,7 +78,7 @@ from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
 from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.risks import Risk
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
+from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _

@@ -23,13 +23,13 @@ from django.utils import timezone
 from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.compat.policies import UNSUPPORTED_KEYS
-from brokers.adapters.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRoute
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
-from brokers.adapters.types import Queue, QueueKey
+from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import Queue, QueueKey
 from brokers.features.moves import planning
 from brokers.features.moves.inspection import (
     InspectedParameters,
@@ -72,7 +72,7 @@ from brokers.framework.operations.conservation import (
     preflight,
 )
 from brokers.framework.operations.risks import Risk, risk_refusal
-from brokers.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
+from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.text import plurals
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name

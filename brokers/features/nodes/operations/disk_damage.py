@@ -12,8 +12,8 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import SourceKey
 from brokers.adapters.interfaces.nodes import LostRecord
+from brokers.domain.content import SourceKey
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -27,7 +27,7 @@ from brokers.framework.operations.cluster_checks import ELECTION_TIMEOUT_S, requ
 from brokers.framework.operations.parameters import NodeParameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.risks import Risk
-from brokers.permissions.authorization import Access
+from brokers.framework.permissions.authorization import Access
 from brokers.text.formatting import format_utc
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _

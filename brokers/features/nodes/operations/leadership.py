@@ -13,7 +13,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Balance
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,

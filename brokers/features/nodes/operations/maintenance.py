@@ -10,10 +10,10 @@ from typing import Any, ClassVar, Final
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import ClusterUnavailable, RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
-from brokers.adapters.types import ClusterUpdate, Node
+from brokers.domain.errors import ClusterUnavailable, RequestRejected
+from brokers.domain.types import ClusterUpdate, Node
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     BackgroundOperation,

@@ -13,7 +13,6 @@ from typing import Any, ClassVar, Final, NamedTuple
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.errors import NotFound
 from brokers.adapters.fault_domains import (
     MIN_FAULT_DOMAINS,
     FaultDomains,
@@ -21,7 +20,8 @@ from brokers.adapters.fault_domains import (
     target_replica_count,
 )
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import ClusterUpdate, Node, Queue
+from brokers.domain.errors import NotFound
+from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.generators import map_yields
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,

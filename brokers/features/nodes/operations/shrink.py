@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.types import ClusterUpdate, Node
+from brokers.domain.types import ClusterUpdate, Node
 from brokers.features.nodes.operations.membership import RemoveNode, removal_refusal, removal_warnings
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed, refuse_if
 from brokers.framework.operations.cluster_checks import (

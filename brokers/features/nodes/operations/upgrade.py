@@ -11,7 +11,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Nodes
-from brokers.adapters.types import ClusterUpdate, Node, Queue
+from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,

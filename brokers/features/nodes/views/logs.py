@@ -13,8 +13,8 @@ from brokers.framework.live.page import PollingPage
 from brokers.framework.live.query_cache import query_cache
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import get_state
+from brokers.framework.permissions.authorization import OPERATE
 from brokers.framework.ui.base import ClusterView
-from brokers.permissions.authorization import OPERATE
 
 RECENT_ENTRIES: Final = 8
 

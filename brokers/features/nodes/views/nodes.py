@@ -13,9 +13,9 @@ from django.utils.functional import cached_property
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError, RequestRejected
-from brokers.adapters.health import Health
-from brokers.adapters.types import Node, ResourceOwner, list_restrictions
+from brokers.domain.errors import ClusterError, RequestRejected
+from brokers.domain.health import Health
+from brokers.domain.types import Node, ResourceOwner, list_restrictions
 from brokers.features.nodes.operations.disk_damage import ScanDisk
 from brokers.features.nodes.operations.leadership import Rebalance, SetAutoRebalance
 from brokers.features.nodes.operations.maintenance import (
@@ -31,11 +31,11 @@ from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.problems import damage_problems, health_problems
 from brokers.framework.live.state import Delta, State
 from brokers.framework.operations import visible_operations
+from brokers.framework.permissions.authorization import MANAGE, VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.parameter_forms import Input
 from brokers.models import Cluster, Operation
-from brokers.permissions.authorization import MANAGE, VIEW
 from brokers.signals import action_performed
 from brokers.text import naming
 from brokers.text.installation import format_join_command

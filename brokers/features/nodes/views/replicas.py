@@ -12,19 +12,19 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.listing import search_matcher
-from brokers.adapters.types import Node, Queue
+from brokers.domain.errors import ClusterError
+from brokers.domain.types import Node, Queue
 from brokers.features.nodes.operations.membership import ChangeReplicas
 from brokers.framework.live import placement
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table, paginate
 from brokers.framework.operations.cluster_checks import leader_candidates, replica_on
+from brokers.framework.permissions.authorization import OPERATE, VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
 from brokers.framework.ui.queue_dialogs import QueueOperationView
-from brokers.permissions.authorization import OPERATE, VIEW
 from brokers.text.naming import queue_name
 
 TABLE: Final = Table[Queue](

@@ -12,14 +12,14 @@ from django.http import QueryDict
 from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.listing import search_matcher
-from brokers.adapters.types import Queue, QueueKey, Replica
+from brokers.domain.types import Queue, QueueKey, Replica
 from brokers.framework.live.history import RecentSamples
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.ranking import QueueFilter
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table, paginate
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.form_values import parse_filters
-from brokers.permissions.authorization import VIEW
 
 TREND_WINDOW_S: Final = 30.0
 """The window over which a queue's growth rate is measured."""

@@ -14,11 +14,11 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.clients import Consumer, Publishers
 from brokers.adapters.interfaces.topology import Binding, EffectiveSettings, ResourceKind
 from brokers.adapters.listing import ALL, Listing, Query
-from brokers.adapters.types import Queue, QueueKey, list_restrictions
+from brokers.domain.errors import NotFound
+from brokers.domain.types import Queue, QueueKey, list_restrictions
 from brokers.features.topology.views.pages import unbind_query
 from brokers.framework.live import charts
 from brokers.framework.live.page import Context, Page, Part, PollingPage, RecentActivity, Rows
@@ -26,6 +26,7 @@ from brokers.framework.live.problems import has_data_loss
 from brokers.framework.live.ranking import QueueFilter, Sort
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.table import Column, Table, paginate_with
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.queue_dialogs import queue_form_value
 from brokers.framework.ui.queue_filters import (
     CHECKBOX_LABELS,
@@ -39,7 +40,6 @@ from brokers.framework.ui.queue_filters import (
     queue_predicates,
 )
 from brokers.models import Cluster
-from brokers.permissions.authorization import VIEW
 from brokers.text.naming import queue_name
 
 TABLE: Final = Table[Queue](

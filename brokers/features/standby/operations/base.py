@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from brokers.adapters.control.standby import OtherSite, SiteStatus
-from brokers.adapters.types import Capability
+from brokers.domain.types import Capability
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER, OperationType, PreconditionFailed
 from brokers.framework.operations.parameters import P
 from brokers.text.translatable import gettext as _

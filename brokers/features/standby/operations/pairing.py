@@ -10,8 +10,8 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.control.standby import MIN_MAX_LAG_S, SiteStatus
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.errors import RequestRejected
 from brokers.features.standby.operations.base import SiteOperation, require_other_site, require_primary
 from brokers.features.standby.status import describe_site
 from brokers.framework.operations.base import Plan, PreconditionFailed, Report, current_secret, refuse_if

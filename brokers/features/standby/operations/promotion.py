@@ -10,8 +10,8 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.control.standby import SiteStatus
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.errors import RequestRejected
 from brokers.features.standby.operations.base import SiteOperation, require_other_site
 from brokers.features.standby.status import (
     describe_excluded_queues,

@@ -8,7 +8,10 @@ from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS, SiteStatus
-from brokers.adapters.definition_items import (
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.backup_storage.selection import BackupScope
+from brokers.domain.content import MAX_POSITION, SourceKey
+from brokers.domain.definition_items import (
     Definitions,
     compare,
     definitions_of,
@@ -16,11 +19,8 @@ from brokers.adapters.definition_items import (
     format_items,
     items_of,
 )
-from brokers.adapters.errors import RequestRejected
-from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import MAX_POSITION, SourceKey
-from brokers.adapters.types import Queue
-from brokers.backup_storage.selection import BackupScope
+from brokers.domain.errors import RequestRejected
+from brokers.domain.types import Queue
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut
 from brokers.features.backups.operations.verify import PROGRESS_INTERVAL_S, read_back, throttle
 from brokers.features.standby.temporary_site import (

@@ -13,10 +13,10 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.standby import SiteStatus, StrandedQueue
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.content import DELAYED, SourceKey
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import read_manifest
 from brokers.backup_storage.store import Store
+from brokers.domain.content import DELAYED, SourceKey
 from brokers.features.backups.integrity import store_mismatch
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters

@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from brokers.adapters.listing import ALL
-from brokers.adapters.types import QueueKey
+from brokers.domain.types import QueueKey
 from brokers.features.topology.operations import (
     Bind,
     DeclareExchange,

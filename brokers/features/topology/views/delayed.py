@@ -10,8 +10,8 @@ from django.shortcuts import render
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.interfaces.content import DELAYED
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
+from brokers.domain.content import DELAYED
 from brokers.features.topology.operations import DiscardDelayed, ReleaseDelayed
 from brokers.features.topology.views.actions import ExchangeOperationView
 from brokers.framework.operations.search_gaps import describe_search_gaps

@@ -12,7 +12,6 @@ from django.urls import reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.interfaces.messages import DelayedSummary
 from brokers.adapters.interfaces.topology import (
     DELAYED_EXCHANGE_TYPE,
@@ -23,7 +22,7 @@ from brokers.adapters.interfaces.topology import (
     RoutingResult,
 )
 from brokers.adapters.listing import Listing, Query
-from brokers.bodies.json_text import InexactNumber, exact_float
+from brokers.domain.errors import NotFound
 from brokers.features.links.graph import link_graph, links_with_statistics
 from brokers.features.topology.views.traffic import traffic_context
 from brokers.framework.live import topology_graph
@@ -32,8 +31,9 @@ from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table
 from brokers.framework.live.watcher import get_state
+from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.listing import ListingPage, sortable_column
-from brokers.permissions.authorization import VIEW
+from brokers.text.bodies.json_text import InexactNumber, exact_float
 
 REFRESH_INTERVAL_S = 4.0
 """Interval at which topology pages poll the cluster. It is long because the topology rarely changes."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from brokers.framework.live.page import PollingPage
 from brokers.framework.live.state import State
-from brokers.permissions.authorization import VIEW
+from brokers.framework.permissions.authorization import VIEW
 
 
 def traffic_context(page: PollingPage, vhost: str, name: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand
 from django.db import IntegrityError, transaction
 
 from brokers.embedded.supervisor.private_files import read_or_create_secret
-from brokers.environment import env
+from brokers.system.environment import env
 
 ADMIN_USERNAME: Final = "admin"
 

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandParser
 from django.db import connection, transaction
 from django.db.models import Model
 
-from brokers.db.encrypted_fields import (
+from brokers.framework.db.encrypted_fields import (
     EncryptedJSONField,
     decrypt,
     encrypt,

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.rabbitmq.rows import estimate_discards
-from brokers.adapters.types import Queue, Replica
+from brokers.domain.types import Queue, Replica
 from brokers.embedded.engine.control.rows import Percentiles
 
 RATE_WINDOW_S: Final = 5

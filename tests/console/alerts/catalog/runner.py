@@ -15,13 +15,13 @@ import pytest
 from django.conf import settings
 from django.utils import timezone
 
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.state import State
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from monitoring import heartbeats
 from monitoring.alerts import builtin, evaluation, judgment
 from monitoring.models import Channel, Notification, Route

@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from brokers.adapters.rabbitmq.management import Management
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 
 NOT_FOUND_RESPONSE: Final = safe_http.Response(404, {}, b'{"error":"Object Not Found","reason":"Not Found"}')
 

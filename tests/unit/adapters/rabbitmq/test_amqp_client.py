@@ -16,7 +16,7 @@ import pytest
 
 from brokers.adapters.amqp import client as amqp_client
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.errors import (
+from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
     NotFound,

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import NotFound
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
+from brokers.domain.errors import NotFound
 from tests.unit.adapters.rabbitmq.api_responses import shop_cluster
 from tests.unit.adapters.rabbitmq.stub_api import NOT_FOUND_RESPONSE, FakeManagementApi
 

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, RequestRejected
 from brokers.adapters.rabbitmq.commands import Commands
+from brokers.domain.errors import ClusterError, ClusterUnavailable, RequestRejected
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,12 @@ from typing import Any, cast
 import pytest
 
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
-from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.dead_letters import END_POSITION, MessageSelector
 from brokers.adapters.rabbitmq.consume import QueueReader, ReadConstraints, read_constraints
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier
 from brokers.adapters.rabbitmq.dead_letters.scan import MessageScan
 from brokers.adapters.rabbitmq.dead_letters.summary import summarize_dead_letters
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.embedded.engine.control.republishing import REDRIVE_ID_HEADER
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.table import Timestamp

@@ -6,8 +6,6 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable
-from brokers.adapters.health import Health, Partition, StoppedVhost
 from brokers.adapters.rabbitmq.clients import RabbitMQClients
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.health import HealthChecks
@@ -16,8 +14,10 @@ from brokers.adapters.rabbitmq.protocols import UncountedClients
 from brokers.adapters.rabbitmq.redaction import redact_error
 from brokers.adapters.rabbitmq.rows import parse_queue, parse_rates
 from brokers.adapters.rabbitmq.settings import RabbitSettings
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.health import Health, Partition, StoppedVhost
 from brokers.embedded.engine.core.links.uri import redact_uris
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from tests.unit.adapters.rabbitmq import stub_api
 from tests.unit.adapters.rabbitmq.api_responses import classic, node, shop_cluster
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.rabbitmq.histories import HISTORY_STREAM_PREFIX, RabbitMQHistories
-from brokers.network.safe_http import Response
+from brokers.domain.errors import RequestRejected
+from brokers.system.network.safe_http import Response
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, binding, exchange, queue
 
 BINDING_PATH = f"bindings/%2F/e/shop/q/{HISTORY_STREAM_PREFIX}orders"

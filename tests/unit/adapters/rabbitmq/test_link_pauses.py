@@ -7,15 +7,15 @@ from typing import Any, Final
 
 import pytest
 
-from brokers.adapters.definition_items import is_own_cluster_id, is_own_export
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.link_pauses import PAUSED_HOST, LinkPauses
 from brokers.adapters.rabbitmq.management import MAX_JSON_DEPTH
 from brokers.adapters.rabbitmq.settings import RabbitSettings
+from brokers.domain.definition_items import is_own_cluster_id, is_own_export
+from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links.definitions import parse_uris
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 
 KEY: Final = LinkKey("shovel", "tenant", "s")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.rabbitmq.cluster import MAX_AMQP_URLS, amqp_addresses
+from brokers.domain.errors import ClusterUnavailable
 
 PLAIN = {"node": "rabbit@a", "protocol": "amqp", "ip_address": "10.9.9.9", "port": 5673}
 ENCRYPTED = {"node": "rabbit@a", "protocol": "amqp/ssl", "ip_address": "::", "port": 5671}

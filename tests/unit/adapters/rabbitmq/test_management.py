@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from brokers.adapters.rabbitmq.management import Management
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 
 URLS = ("http://a:15672", "http://b:15672", "http://c:15672")
 

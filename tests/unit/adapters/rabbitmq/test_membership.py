@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable, TemporarilyUnavailable
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
+from brokers.domain.errors import ClusterUnavailable, TemporarilyUnavailable
 from brokers.features.queues.operations import DeclareQueue
 from brokers.models import Cluster
-from brokers.network import safe_http
+from brokers.system.network import safe_http
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, queue
 
 KEY: Final = ("/", "q")

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected, TemporarilyUnavailable
 from brokers.adapters.interfaces.messages import BrowseRefused
 from brokers.adapters.rabbitmq.browse import delivery_limit
 from brokers.adapters.rabbitmq.messages import RabbitMQMessages
+from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, exchange, policy, queue, vhost
 
 ORDERS = ("/", "orders")

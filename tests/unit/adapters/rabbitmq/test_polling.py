@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.rabbitmq import cluster as rabbitmq
 from brokers.adapters.rabbitmq.cluster import RabbitMQCluster
 from brokers.adapters.rabbitmq.settings import RabbitSettings
-from brokers.adapters.types import ClusterUpdate
+from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.state import State
-from brokers.network import safe_http
-from brokers.permissions.permission_scope import Scope
+from brokers.framework.permissions.permission_scope import Scope
+from brokers.system.network import safe_http
 from tests.unit.adapters.rabbitmq.api_responses import node, queue, shop_cluster
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 

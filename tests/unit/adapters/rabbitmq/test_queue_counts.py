@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from brokers.adapters.errors import ClusterUnavailable
 from brokers.adapters.rabbitmq.counts import QueueCounts
+from brokers.domain.errors import ClusterUnavailable
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 
 

@@ -8,11 +8,11 @@ from typing import cast
 import pytest
 
 from brokers.adapters.amqp.client import AmqpClient, InvalidMessage, PublishOutcome
-from brokers.adapters.errors import ClusterError, NotFound, OutcomeUnknown, TemporarilyUnavailable
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.rabbitmq.dead_letters.identity import MessageIdentifier, UnackedMessage
 from brokers.adapters.rabbitmq.dead_letters.redrive import MAX_BATCH_BYTES, Republisher, SendOptions
 from brokers.adapters.republishing import ClientPublisher
+from brokers.domain.errors import ClusterError, NotFound, OutcomeUnknown, TemporarilyUnavailable
 from tests.unit.adapters.rabbitmq.test_dead_letters import make_dead_letter
 
 SEND_OPTIONS = SendOptions("dead", "run", RedriveTarget())

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from brokers.adapters.rabbitmq.rows import parse_nodes, parse_queue, with_progress
-from brokers.adapters.types import Node, Replica
+from brokers.domain.types import Node, Replica
 from monitoring.timeseries.live import CLUSTER, compute_metrics, queue_values
 from tests.unit.adapters.rabbitmq.api_responses import classic, queue, shop_cluster
 

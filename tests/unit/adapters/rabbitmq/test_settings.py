@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from brokers import adapters
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.rabbitmq.settings import InvalidSettings, RabbitSettings
+from brokers.domain.errors import RequestRejected
 
 VALID_SETTINGS = {"urls": ["https://mq1:15671/", "http://[::1]:15672"], "user": "ann", "password": "s3cret"}
 

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from brokers.adapters.rabbitmq.stream_index import parse_chunk, stream_addresses
-from brokers.adapters.stream_gaps import Gap, describe_gaps
+from brokers.domain.stream_gaps import Gap, describe_gaps
 
 SIMPLE = struct.pack(">I", 3) + b"abc"
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.adapters.errors import RequestRejected
 from brokers.adapters.interfaces.topology import Binding, ResourceKind
 from brokers.adapters.listing import Query
 from brokers.adapters.rabbitmq.topology import RabbitMQTopology
+from brokers.domain.errors import RequestRejected
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi, binding, exchange, policy, queue, vhost
 
 RESPONSES = vhost(

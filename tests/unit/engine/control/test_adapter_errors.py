@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from brokers.adapters.embedded import cluster as embedded
-from brokers.adapters.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
+from brokers.domain.errors import ClusterError, ClusterUnavailable, OutcomeUnknown, RequestRejected
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, NodeConfig
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import CONSOLE_REPLACED, CONSOLE_TOKEN, TIMEOUT, ControlError

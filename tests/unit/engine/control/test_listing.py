@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from brokers.patterns.wildcards import search_matcher
+from brokers.text.patterns.wildcards import search_matcher
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,6 @@ import zlib
 import pytest
 import zstandard
 
-from brokers.bodies.editable_body import EditableBody, encoding_of
-from brokers.bodies.message_body import Body, decode_bodies
 from brokers.embedded.engine.control.dead_letter_causes import body_shape
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, encode_header
 from brokers.embedded.engine.core.amqp.routes import join_route
@@ -29,6 +27,8 @@ from brokers.embedded.engine.core.messages.searchable_body import (
     find_encoding_markers,
 )
 from brokers.embedded.engine.storage.search import CHUNK_BYTES, find_matching_ranges
+from brokers.text.bodies.editable_body import EditableBody, encoding_of
+from brokers.text.bodies.message_body import Body, decode_bodies
 
 TEXT = '{"customer": "Zoë", "order": 4711}'
 BODY = TEXT.encode()

@@ -35,7 +35,7 @@ from brokers.embedded.engine.node.listeners import amqp
 from brokers.embedded.engine.node.queues import dead_letters, delays, leadership_checks, manager
 from brokers.embedded.engine.node.scheduler import TICK_S, Phase
 from brokers.embedded.engine.node_process import Node
-from brokers.patterns.regex import Regex
+from brokers.text.patterns.regex import Regex
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit.engine.amqp.recording import handshake, publish, split_frames
 from tests.unit.engine.node.test_queue_rows import node_with_queues

@@ -11,7 +11,7 @@ from brokers.embedded.engine.control.rows import protocol_term
 from brokers.embedded.engine.node.listeners.protocol_ports import local_ports
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, active_plugins
 from brokers.embedded.http_api.server.settings import Service, Settings
-from brokers.environment import MAX_NODES
+from brokers.system.environment import MAX_NODES
 from tests.unit.engine.test_rabbitmq_conf import load, values, write
 
 ALL = {"MQ_PROTOCOLS": "mqtt,web_mqtt,stomp,web_stomp"}

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from brokers.adapters.embedded.messages import EmbeddedMessages
-from brokers.adapters.errors import TemporarilyUnavailable
+from brokers.domain.errors import TemporarilyUnavailable
 from brokers.embedded.engine.control.protocol import CONFLICT, NO_QUORUM, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties

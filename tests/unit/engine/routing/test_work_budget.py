@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.patterns import matches
 from brokers.embedded.engine.core.routing.router import MAX_SENDER_ROUTES, dead_letter_targets, route
 from brokers.embedded.engine.core.routing.tracing import trace
-from brokers.patterns.regex import compile_stored
+from brokers.text.patterns.regex import compile_stored
 from tests.unit.engine.metadata.support import Client, Cluster
 from tests.unit.engine.step_counter import count_instructions
 

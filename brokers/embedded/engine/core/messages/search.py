@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap, decode_body
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-from brokers.patterns.wildcards import matches_parts
+from brokers.text.patterns.wildcards import matches_parts
 
 MAX_QUERY_CHARS: Final = 1000
 MAX_QUERY_PARTS: Final = 64

@@ -7,7 +7,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from brokers.content_encoding import (
+from brokers.text.content_encoding import (
     COMPRESSION_MAGIC,
     ContentEncoding,
     DecompressionError,

@@ -27,7 +27,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 from brokers.embedded.engine.core.mqtt.topics import get_permission_name
 from brokers.embedded.engine.core.routing.budget import WorkBudget
 from brokers.embedded.engine.core.routing.patterns import matches
-from brokers.patterns.regex import compile_stored
+from brokers.text.patterns.regex import compile_stored
 
 CONSOLE_USER = "amq.console"
 """The user that the console uses to connect to its own cluster. It has all permissions and cannot be deleted."""

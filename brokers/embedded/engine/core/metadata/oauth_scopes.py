@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple, get_args
 
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-from brokers.patterns.wildcards import matches_parts
+from brokers.text.patterns.wildcards import matches_parts
 
 Access = Literal["configure", "write", "read"]
 

@@ -22,7 +22,7 @@ from brokers.embedded.engine.core.metadata.topology_size import measure_policy
 from brokers.embedded.engine.core.queue.arguments import DEDUPLICATION_SETTINGS, QUEUE_ARGUMENTS, STREAM
 from brokers.embedded.engine.core.queue.settings import gate_strictness, strictness
 from brokers.embedded.engine.core.routing.patterns import check_pattern, matches
-from brokers.patterns.regex import Regex, compile_stored
+from brokers.text.patterns.regex import Regex, compile_stored
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.metadata.vhost import VHost

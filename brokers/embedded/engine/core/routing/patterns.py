@@ -6,7 +6,7 @@ from typing import Final
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-from brokers.patterns.regex import MAX_NAME_BYTES, PatternError, Regex
+from brokers.text.patterns.regex import MAX_NAME_BYTES, PatternError, Regex
 
 REGEX_STEPS_PER_BUDGET_STEP: Final = 3
 

@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.metadata.placement import (
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents

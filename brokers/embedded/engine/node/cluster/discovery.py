@@ -15,7 +15,7 @@ from brokers.embedded.engine.core.formation import KnownNode, Member
 from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
 from brokers.embedded.engine.node.cluster.rpc import Api
-from brokers.environment import MAX_REJOIN_DELAY_S
+from brokers.system.environment import MAX_REJOIN_DELAY_S
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease

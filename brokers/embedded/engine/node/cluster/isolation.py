@@ -11,7 +11,7 @@ from brokers.embedded.engine.core.lease import LEASE_S
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
 from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.scheduler import Phase
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.client import ClientConnection

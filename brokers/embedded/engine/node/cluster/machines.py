@@ -52,7 +52,7 @@ from brokers.embedded.engine.node.cluster.notices import Notice, send_notice
 from brokers.embedded.engine.node.cluster.rpc import Api, Committer, parse_report_time
 from brokers.embedded.engine.node.cluster.survivors import has_majority, most_complete, survivors_by_group
 from brokers.embedded.engine.node_names import name_for_host, numbered_name
-from brokers.environment import MAX_NODES, ZONE_PATTERN
+from brokers.system.environment import MAX_NODES, ZONE_PATTERN
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents

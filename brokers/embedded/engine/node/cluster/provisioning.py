@@ -25,7 +25,7 @@ from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, NodeIn
 from brokers.embedded.engine.core.routing.patterns import check_pattern
 from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.node.local_node import LocalNode
-from brokers.environment import env
+from brokers.system.environment import env
 
 LOCK_POLL_INTERVAL_S: Final = 0.05
 RETRY_INTERVAL_S: Final = 1.0

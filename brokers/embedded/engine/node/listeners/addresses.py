@@ -18,7 +18,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from brokers.embedded.engine.config import LOOPBACK, ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.hosts import default_bind_addresses, is_ip_address, with_loopback
 from brokers.embedded.engine.node.listeners import tls
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 _TLS_SCHEME = "amqps://"
 _PROBE_ADDRESSES = {4: "192.0.2.1", 6: "2001:db8::1"}

@@ -32,7 +32,7 @@ from brokers.embedded.engine.node.listeners.tls import TlsCertificates, from_env
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.node.scheduler import Phase, RecurringCheck
 from brokers.embedded.engine.safe_log import unauthenticated_log
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.config import ClusterConfig, NodeConfig

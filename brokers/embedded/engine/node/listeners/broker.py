@@ -45,7 +45,7 @@ from brokers.embedded.engine.node.listeners.requests import Requests
 from brokers.embedded.engine.node.listeners.revocation import Revocation
 from brokers.embedded.engine.node.listeners.subscriptions import Subscriptions
 from brokers.embedded.engine.node.listeners.topology_requests import TopologyRequests
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.isolation import Isolation

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.core.amqp.consumer import Consumer
 from brokers.embedded.engine.core.queue_protocol.stream import OFFSET_ARGUMENT
 from brokers.embedded.engine.node.scheduler import Phase, RecurringCheck, Scheduler
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.amqp import AmqpSocket, ClientSockets

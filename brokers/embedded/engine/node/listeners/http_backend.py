@@ -19,8 +19,8 @@ import h11
 
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.safe_log import unauthenticated_log
-from brokers.environment import ConfigError, env
-from brokers.tls import create_client_context
+from brokers.system.environment import ConfigError, env
+from brokers.system.tls import create_client_context
 
 MAX_RESPONSE_BYTES: Final = 16 * 1024
 """Maximum size of the backend's response, including the headers."""

@@ -26,7 +26,7 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.node.listeners import addresses
 from brokers.embedded.engine.safe_log import unauthenticated_log
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.listeners.auth_chain import AuthChain

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
-from brokers.environment import OAUTH_ALGORITHMS, Environment
-from brokers.tls import create_client_context
+from brokers.system.environment import OAUTH_ALGORITHMS, Environment
+from brokers.system.tls import create_client_context
 
 MAX_TOKEN_BYTES: Final = 16 * 1024
 

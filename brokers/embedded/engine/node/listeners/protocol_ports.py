@@ -11,7 +11,7 @@ from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfi
 from brokers.embedded.engine.hosts import MAX_PORT, with_loopback
 from brokers.embedded.engine.node.listeners import tls
 from brokers.embedded.engine.node.listeners.addresses import parse_listen_addresses
-from brokers.environment import Environment
+from brokers.system.environment import Environment
 
 
 class ListenerType(NamedTuple):

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import jwt
 
 from brokers.embedded.engine.node.listeners.oauth_settings import OAuthSettings
-from brokers.environment.variable import is_secure_url
+from brokers.system.environment.variable import is_secure_url
 
 DOWNLOAD_TIMEOUT_S: Final = 3.0
 MIN_REFRESH_INTERVAL_S: Final = 3.0

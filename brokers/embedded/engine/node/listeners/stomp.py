@@ -7,7 +7,7 @@ from functools import partial
 
 from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
 from brokers.embedded.engine.core.stomp.front_end import StompFrontEnd, StompSettings
-from brokers.environment import env
+from brokers.system.environment import env
 
 
 def front_end_factory() -> Callable[[TranslatedConnection], FrontEnd]:

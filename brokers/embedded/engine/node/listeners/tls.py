@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.environment import Environment
-from brokers.tls import restrict_context
+from brokers.system.environment import Environment
+from brokers.system.tls import restrict_context
 
 RELOAD_INTERVAL_S = 2.0
 
@@ -58,7 +58,7 @@ class TlsSettings:
     port: int
     versions: tuple[ssl.TLSVersion, ...] = tuple(VERSIONS.values())
     ciphers: tuple[str, ...] = ()
-    """OpenSSL's names of the cipher suites for TLS 1.2, or empty for ``brokers.tls.CIPHERS``."""
+    """OpenSSL's names of the cipher suites for TLS 1.2, or empty for ``brokers.system.tls.CIPHERS``."""
     key_password: str = field(default="", repr=False)
     prefix: str = "MQ_"
     """The start of the variables' names, for error messages."""

@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.listeners.oauth_settings import MAX_TOKEN_BYTES, OAuthSettings
 from brokers.embedded.engine.node.listeners.signing_keys import SigningKey, SigningKeys
 from brokers.embedded.engine.safe_log import unauthenticated_log
-from brokers.environment import env
+from brokers.system.environment import env
 
 NOT_BEFORE_LEEWAY_S: Final = 30
 """The tolerance for a token's ``nbf`` time, in case the provider's clock is ahead. Expiry has none."""

@@ -47,7 +47,7 @@ from brokers.embedded.engine.node.listeners.requests import (
     fenced_error,
     queue_dependency,
 )
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.layers import ClusterComponents

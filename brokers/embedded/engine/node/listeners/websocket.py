@@ -18,7 +18,7 @@ from wsproto.utilities import RemoteProtocolError
 
 from brokers.embedded.engine.core.amqp.translation import TranslatedConnection
 from brokers.embedded.engine.node.listeners.amqp import AmqpSocket
-from brokers.environment import env
+from brokers.system.environment import env
 
 MAX_FRAMES_PER_BATCH: Final = 256
 """Maximum WebSocket frames decoded in one step. One read can hold 40,000, which would block the event loop."""

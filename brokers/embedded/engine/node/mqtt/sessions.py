@@ -37,7 +37,7 @@ from brokers.embedded.engine.node.mqtt.expiry import SessionExpiry
 from brokers.embedded.engine.node.mqtt.orphans import Orphans
 from brokers.embedded.engine.node.mqtt.retained import RetainedCopies
 from brokers.embedded.engine.node.scheduler import Phase
-from brokers.environment import env
+from brokers.system.environment import env
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.amqp.connection import Connection

@@ -8,8 +8,8 @@ from typing import Final
 
 from django.utils import timezone
 
-from brokers.adapters.health import Health, Link, Partition
-from brokers.adapters.types import Node, Replica
+from brokers.domain.health import Health, Link, Partition
+from brokers.domain.types import Node, Replica
 from brokers.models import Cluster
 from tests.console.alerts.catalog.entry import URGENT_S, Broker, Entry, Expected
 from tests.console.alerts.catalog.groups.resources import Script, all_nodes

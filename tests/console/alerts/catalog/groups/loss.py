@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from brokers.adapters.types import DiscardReason, Queue
+from brokers.domain.types import DiscardReason, Queue
 from brokers.embedded.engine.node.listeners.counters import LOSS_REPORT_S
 from tests.console.alerts.catalog.entry import URGENT_S, Entry, Expected
 from tests.console.alerts.catalog.model import Load, QueueSpec, phases

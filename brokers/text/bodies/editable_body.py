@@ -11,8 +11,8 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
-from brokers.bodies.message_body import CONTROL_CHARACTERS
-from brokers.content_encoding import ContentEncoding, DecompressionError, has_zlib_header
+from brokers.text.bodies.message_body import CONTROL_CHARACTERS
+from brokers.text.content_encoding import ContentEncoding, DecompressionError, has_zlib_header
 
 MAX_TEXT_BYTES: Final = 256 * 1024
 """The largest decoded body that is edited in the form."""

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Final
 
 from brokers.adapters.control.logs import ARCHIVER_LEASE_S, ArchiveConfig, ArchiverReport, ArchiveState
-from brokers.adapters.errors import ClusterError
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.archiver.writer import Archiver, ArchiveSettings
 from brokers.backup_storage.archive.manifest_writer import verify_archive_identity
 from brokers.backup_storage.archive.store import ArchiveStore, Fence, NodeDisk
 from brokers.backup_storage.errors import BackupError, StoreFull
 from brokers.backup_storage.keys import Keys
-from brokers.embedded.archiver.writer import Archiver, ArchiveSettings
-from brokers.environment import env
+from brokers.domain.errors import ClusterError
+from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import serialize
 

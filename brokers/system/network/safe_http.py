@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from django.conf import settings
 
-from brokers.tls import create_client_context
+from brokers.system.tls import create_client_context
 
 TIMEOUT_S: Final = 10.0
 """Time limit for the whole request, excluding name resolution."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
-from brokers.adapters.health import Health
+from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
 from brokers.embedded.engine.control.rows import DiscardReason as DiscardReason

@@ -16,9 +16,9 @@ from functools import cached_property, partial
 from typing import Any, Final
 from urllib.parse import unquote
 
-from brokers.bodies.json_text import JSON_TOKEN
-from brokers.content_encoding import detect_compression
-from brokers.patterns.wildcards import matcher
+from brokers.text.bodies.json_text import JSON_TOKEN
+from brokers.text.content_encoding import detect_compression
+from brokers.text.patterns.wildcards import matcher
 
 MASK: Final = "[masked]"
 MAX_PATH_CHARS: Final = 255

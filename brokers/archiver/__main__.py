@@ -1,4 +1,4 @@
-"""``python -m brokers.embedded.archiver MQ_HOME``: run the archiver. A supervisor starts it."""
+"""``python -m brokers.archiver MQ_HOME``: run the archiver. A supervisor starts it."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import threading
 from pathlib import Path
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.allocator import limit_retained_memory, start_trimming
+from brokers.archiver.service import ArchiverService
 from brokers.backup_storage.archive.store import NodeDisk
-from brokers.embedded.archiver.service import ArchiverService
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.catalog import LogSettings
+from brokers.system.allocator import limit_retained_memory, start_trimming
 
 
 def read_node_disk(home: Path) -> NodeDisk:

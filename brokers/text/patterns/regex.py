@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Final
 
-from brokers.patterns import matchers
-from brokers.patterns.matchers import ByteTable, Matcher, Positions, Text
+from brokers.text.patterns import matchers
+from brokers.text.patterns.matchers import ByteTable, Matcher, Positions, Text
 
 MAX_PATTERN_BYTES: Final = 16_384
 MAX_TOKENS: Final = 4096

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from brokers.environment import variable as types
-from brokers.environment.variable import (
+from brokers.system.environment import variable as types
+from brokers.system.environment.variable import (
     BOOLEAN,
     EXACT_TEXT,
     PATH,
@@ -21,8 +21,8 @@ from brokers.environment.variable import (
     integer,
     items,
 )
-from brokers.environment.variable import VARIABLES as VARIABLES
-from brokers.environment.variable import ConfigError as ConfigError
+from brokers.system.environment.variable import VARIABLES as VARIABLES
+from brokers.system.environment.variable import ConfigError as ConfigError
 
 MAX_NODES: Final = 9
 """Maximum number of nodes. More would slow down every commit, and add no fault tolerance on one machine."""

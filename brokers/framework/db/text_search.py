@@ -7,7 +7,7 @@ from operator import or_
 
 from django.db.models import Q
 
-from brokers.patterns.wildcards import parse_search
+from brokers.text.patterns.wildcards import parse_search
 
 
 def search_filter(search: str, *fields: str) -> Q:

@@ -31,11 +31,9 @@ from brokers.adapters.control.logs import (
     ReadPosition,
     TopologySnapshot,
 )
-from brokers.adapters.definition_items import mask_definitions
-from brokers.adapters.entries import decode_entries, extend_checksum
-from brokers.adapters.errors import ClusterError, ClusterUnavailable
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.backup_storage.archive.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
+from brokers.archiver.base_snapshots import BaseSnapshotJob, BaseSnapshotWriter
+from brokers.archiver.retention import Pruner
 from brokers.backup_storage.archive.chunks import RoundFile, chunk_path
 from brokers.backup_storage.archive.coverage import (
     ALL_QUEUES,
@@ -59,7 +57,9 @@ from brokers.backup_storage.errors import BackupError, StoreFailed, StoreFull
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import put_file
-from brokers.embedded.archiver.retention import Pruner
+from brokers.domain.definition_items import mask_definitions
+from brokers.domain.entries import decode_entries, extend_checksum
+from brokers.domain.errors import ClusterError, ClusterUnavailable
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from brokers.patterns.wildcards import EVERYTHING, matcher
+from brokers.text.patterns.wildcards import EVERYTHING, matcher
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,9 +20,9 @@ import msgpack
 from django.conf import settings
 from django.utils.translation import gettext as _
 
-from brokers.bodies.bounded_json import MAX_CHARS, format_json, json_default
-from brokers.bodies.json_text import indent_json, is_json
-from brokers.content_encoding import ContentEncoding, DecompressionError
+from brokers.text.bodies.bounded_json import MAX_CHARS, format_json, json_default
+from brokers.text.bodies.json_text import indent_json, is_json
+from brokers.text.content_encoding import ContentEncoding, DecompressionError
 
 SCHEMA_DECODE_TIMEOUT_S: Final = 30.0
 """Time limit for all schema-encoded bodies on a page. It allows for a heavily loaded machine."""
@@ -204,7 +204,7 @@ def _decode_in_subprocess(requests: list[dict[str, Any]]) -> list[DecodedBody]:
         return []
     try:
         output = subprocess.run(
-            [sys.executable, "-m", "brokers.bodies.schema_process"],
+            [sys.executable, "-m", "brokers.text.bodies.schema_process"],
             input=json.dumps(requests).encode(),
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

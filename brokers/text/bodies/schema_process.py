@@ -25,7 +25,7 @@ from io import BytesIO
 from itertools import islice
 from typing import Any, Final
 
-from brokers.bodies.bounded_json import MAX_CHARS, format_json
+from brokers.text.bodies.bounded_json import MAX_CHARS, format_json
 
 REQUEST_CPU_LIMIT_S: Final = 1
 REQUEST_TIMEOUT_S: Final = 10.0

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext, gettext_lazy
 
-from brokers.patterns.wildcards import EVERYTHING, matcher
-from brokers.permissions.permission_scope import WHOLE_CLUSTER, Scope
+from brokers.framework.permissions.permission_scope import WHOLE_CLUSTER, Scope
+from brokers.text.patterns.wildcards import EVERYTHING, matcher
 
 VIEW: Final = "brokers.view_cluster"
 """The permission to see queues, topology and metrics, but no message contents."""

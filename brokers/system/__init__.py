@@ -1,0 +1,1 @@
+"""The process's surroundings: environment variables, memory, disks, the network and tracing."""
