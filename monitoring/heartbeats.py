@@ -8,11 +8,13 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
+from django.conf import settings
 from django.db import transaction
 from django.db.models import Min, Q
 from django.utils import timezone
 
 from brokers.framework.db import leases
+from monitoring.broadcast import broadcaster
 from monitoring.models.alerts import Heartbeat
 from monitoring.models.channels import Notification
 
@@ -28,6 +30,8 @@ COLLECTOR: Final = "collector"
 """The heartbeat that ``mqconsole collect`` records after it writes samples."""
 NOTIFICATIONS: Final = "notifications"
 """A pseudo-heartbeat without a database row. Its age is that of the oldest undelivered notification."""
+REDIS: Final = "redis"
+"""A pseudo-heartbeat whose row exists only during an outage of Redis, and has the time of its start."""
 EVALUATION: Final = "evaluation"
 """The last rule evaluation by Celery or the watcher. Locking this row serializes the evaluations."""
 EVALUATION_RESUMED: Final = "awake"
@@ -44,6 +48,14 @@ def record(name: str, at: datetime | None = None) -> None:
         Heartbeat.objects.update_or_create(pk=name, defaults={"at": at})
 
 
+def record_redis_status(now: datetime) -> None:
+    broadcaster.start()
+    if not settings.REDIS_URL or broadcaster.redis_status == "ok":
+        Heartbeat.objects.filter(pk=REDIS).delete()
+    elif broadcaster.redis_status == "unavailable":
+        Heartbeat.objects.get_or_create(pk=REDIS, defaults={"at": now})
+
+
 def last_time(name: str, now: datetime | None = None) -> datetime | None:
     """Return the time of the last heartbeat, or None if there is none or it is later than ``now``."""
     at = Heartbeat.objects.filter(pk=name).values_list("at", flat=True).first()
@@ -57,11 +69,13 @@ def ages(now: float) -> dict[str, float]:
     from when evaluation resumed. For ``NOTIFICATIONS``, the value is the age of the oldest undelivered
     notification that was due on an enabled channel, or 0 if there is none.
     """
-    rows = dict(Heartbeat.objects.filter(pk__in=(*SERVICES, EVALUATION_RESUMED)).values_list("name", "at"))
+    rows = dict(
+        Heartbeat.objects.filter(pk__in=(*SERVICES, REDIS, EVALUATION_RESUMED)).values_list("name", "at")
+    )
     latest_plausible = datetime.fromtimestamp(now, UTC) + leases.MAX_CLOCK_SKEW
     valid = {name: at for name, at in rows.items() if at <= latest_plausible}
     resumed = valid.get(EVALUATION_RESUMED)
-    ages_s = {}
+    ages_s = {REDIS: 0.0} if settings.REDIS_URL else {}
     for name in rows.keys() - {EVALUATION_RESUMED}:
         since = max((at for at in (valid.get(name), resumed) if at is not None), default=None)
         ages_s[name] = 0.0 if since is None else max(0.0, now - since.timestamp())

@@ -1,17 +1,9 @@
-"""Notifies web processes of database changes that affect live pages or open WebSockets.
-
-The channel layer delivers the messages: across processes with Redis, otherwise within one process. The hub
-and the guard also poll every few seconds, so these messages reduce latency but are not needed for
-correctness.
-"""
+"""Notifies web processes of database changes that affect live pages or open WebSockets."""
 
 from __future__ import annotations
 
-import logging
-from typing import Any, Final
+from typing import Any
 
-from asgiref.sync import async_to_sync
-from channels.layers import get_channel_layer
 from django.contrib.auth import get_user_model
 from django.contrib.auth.models import Group
 from django.contrib.auth.signals import user_logged_out
@@ -19,13 +11,8 @@ from django.db import transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save
 
 from brokers.models import Event, MaskingRule, Operation, RoleLimit
+from monitoring.broadcast import FEED, PERMISSIONS, broadcaster
 from monitoring.models import Alert
-
-logger = logging.getLogger(__name__)
-
-LIVE_CHANNEL_GROUP: Final = "live"
-FEED_MESSAGE: Final = {"type": "live.feed"}
-PERMISSIONS_MESSAGE: Final = {"type": "live.rights"}
 
 
 def connect() -> None:
@@ -45,7 +32,7 @@ def connect() -> None:
 
 def notify_feed_changed() -> None:
     """Refresh live pages after the commit. Call this after writes that bypass ``save()``."""
-    transaction.on_commit(lambda: _broadcast(FEED_MESSAGE))
+    transaction.on_commit(lambda: broadcaster.send(FEED))
 
 
 def _on_feed_changed(**kwargs: Any) -> None:
@@ -53,15 +40,4 @@ def _on_feed_changed(**kwargs: Any) -> None:
 
 
 def _on_permissions_changed(**kwargs: Any) -> None:
-    transaction.on_commit(lambda: _broadcast(PERMISSIONS_MESSAGE))
-
-
-def _broadcast(message: dict[str, str]) -> None:
-    layer = get_channel_layer()
-    if layer is None:
-        return
-    try:
-        async_to_sync(layer.group_send)(LIVE_CHANNEL_GROUP, message)
-    except (OSError, RuntimeError):
-        # Polling will detect the change a little later.
-        logger.warning("Cannot send %s to the channel layer", message["type"], exc_info=True)
+    transaction.on_commit(lambda: broadcaster.send(PERMISSIONS))

@@ -6,7 +6,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from brokers.system.allocator import limit_retained_memory
-from mqconsole.redis_cache import check_redis_authentication
+from monitoring.broadcast import check_redis_authentication
 
 
 class ProjectConfig(AppConfig):

@@ -200,17 +200,13 @@ DATABASES = {"default": _database}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 REDIS_URL = env.REDIS_URL
-CHANNEL_LAYERS: dict[str, dict[str, Any]] = {
-    "default": {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [REDIS_URL]}}
-    if REDIS_URL
-    else {"BACKEND": "channels.layers.InMemoryChannelLayer"}
-}
-
-CACHES: dict[str, dict[str, Any]] = {
-    # Holds the rate limit counters. With Redis they are shared by all web processes.
-    "default": {"BACKEND": "mqconsole.redis_cache.SignedRedisCache", "LOCATION": REDIS_URL}
-    if REDIS_URL
-    else {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+_shared_cache = {"BACKEND": "mqconsole.accounts.cache.SharedCache"}
+_local_cache = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+CACHES = {
+    "default": _shared_cache,
+    "local": _local_cache,
+    # With a single web process, API requests need not wait for SQLite's write lock.
+    "rates": _shared_cache if REDIS_URL or "postgresql" in _database["ENGINE"] else _local_cache,
 }
 
 # --- Authentication ---
@@ -243,7 +239,7 @@ PASSWORD_RESET_TIMEOUT = 3600  # the lifetime of a one-time password link
 # See mqconsole.accounts.throttle.
 MQ_LOGIN_FAILURES = env.MQ_LOGIN_FAILURES
 DEVICE_COOKIE_NAME = f"{_host_cookie}-device" if MQ_HTTPS else "device"
-# allauth's own limit on wrong codes is counted per process, and a success resets it for the whole address.
+# A success resets allauth's own limit on wrong codes for the whole address.
 ACCOUNT_RATE_LIMITS = {"login_failed": None}
 
 ACCOUNT_ADAPTER = "mqconsole.accounts.mfa.ConsoleAccountAdapter"

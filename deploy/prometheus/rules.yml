@@ -716,6 +716,16 @@ groups:
         annotations:
           summary: "The collector has not sent a heartbeat for {{ $value | humanizeDuration }}."
           runbook_url: https://mq.example.org/runbooks/collector-silent/
+      - alert: MqconsoleRedisUnavailable
+        expr: >-
+          mqconsole_program_silent_seconds{program="redis"} > 15
+        keep_firing_for: 5s
+        labels:
+          severity: warning
+          rule: redis-unavailable
+        annotations:
+          summary: "Redis has been unavailable for {{ $value | humanizeDuration }}."
+          runbook_url: https://mq.example.org/runbooks/redis-unavailable/
       - alert: MqconsoleNotificationsStuck
         expr: >-
           mqconsole_program_silent_seconds{program="notifications"} > 120

@@ -67,6 +67,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
     last_evaluation = heartbeats.last_time(heartbeats.EVALUATION, now)
     if last_evaluation is None or now - last_evaluation > _max_pause(period_s):
         heartbeats.record(heartbeats.EVALUATION_RESUMED, now)
+    heartbeats.record_redis_status(now)
     clusters = list(Cluster.objects.all())
     snapshots = metrics.read_snapshots(clusters, now, poll_directly=poll_directly)
     enabled_rules = list(Rule.objects.filter(enabled=True))

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from zoneinfo import ZoneInfo
 
 from django import template
-from django.core.cache import cache
+from django.core.cache import caches
 from django.urls import reverse
 from django.utils import timezone
 from django.utils.formats import date_format
@@ -195,7 +195,7 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
 
 def _evaluation_problems() -> list[Problem]:
     """Report that alert evaluation has stopped: the absence of alerts then means nothing."""
-    if cache.get_or_set("alert-evaluation-is-overdue", is_overdue, OVERDUE_CACHE_S):
+    if caches["local"].get_or_set("alert-evaluation-is-overdue", is_overdue, OVERDUE_CACHE_S):
         return [
             Problem(_("Alert rules are not being evaluated. Check the worker and the watcher."), "alerts")
         ]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 
+from django.conf import settings
 from django.db import Error, connection
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.http import require_safe
@@ -14,6 +15,7 @@ from django.views.decorators.http import require_safe
 from brokers import adapters
 from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
+from monitoring.broadcast import broadcaster
 
 logger = logging.getLogger(__name__)
 
@@ -29,9 +31,12 @@ def ready(request: HttpRequest) -> JsonResponse:
     """Report readiness: 200 if the database is up and the embedded cluster has a quorum, else 503.
 
     The JSON body has the status of each component. External clusters are listed but do not affect the status
-    code, because the console is needed most when one of them fails.
+    code, because the console is needed most when one of them fails. Neither does Redis, which is optional.
     """
     body: dict[str, object] = {"database": "ok", "clusters": {}}
+    if settings.REDIS_URL:
+        broadcaster.start()
+        body["redis"] = broadcaster.redis_status
     is_ready = True
     try:
         with connection.cursor() as cursor:

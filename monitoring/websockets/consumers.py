@@ -7,11 +7,10 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 from urllib.parse import parse_qs
 from weakref import WeakKeyDictionary
 
-from channels.consumer import get_handler_name
 from channels.db import database_sync_to_async
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.core.exceptions import PermissionDenied
@@ -21,7 +20,7 @@ from brokers.framework.live.locale import Locale, locale_for_user
 from brokers.framework.live.page import Page
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Masking
-from monitoring.signals import LIVE_CHANNEL_GROUP
+from monitoring.broadcast import FEED, PERMISSIONS, broadcaster
 from monitoring.websockets.guard import SIGNED_OUT, SocketAuthorization, guard, permission_fingerprints
 from monitoring.websockets.hub import Subscription, View, hub
 
@@ -85,8 +84,6 @@ class LiveConsumer(AsyncWebsocketConsumer):
     one byte after displaying it. After a pause, it sends "resync" to receive the whole page again.
     """
 
-    groups: ClassVar = [LIVE_CHANNEL_GROUP]
-
     async def connect(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._callback_queue = callback_queue_of(self._loop)
@@ -108,6 +105,8 @@ class LiveConsumer(AsyncWebsocketConsumer):
             await self.close(NOT_FOUND)
             return
         self._authorization = authorization
+        broadcaster.receivers = {FEED: hub.refresh_feed, PERMISSIONS: guard.recheck}
+        broadcaster.start()
         guard.register(authorization)
         self._view = hub.subscribe(page, self._deliver, self._locale())
 
@@ -130,20 +129,12 @@ class LiveConsumer(AsyncWebsocketConsumer):
         """
         if message["type"] == "websocket.receive":
             await self.receive(message.get("text"))
-        elif hasattr(self, get_handler_name(message)):  # A newer release may broadcast other types.
+        else:
             await super().dispatch(message)
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         if self._view is not None:
             (hub.resynchronize if text_data == "resync" else hub.acknowledge)(self._view[1])
-
-    async def live_feed(self, event: dict[str, Any]) -> None:
-        """Refresh live pages after a process wrote operations, events or alerts."""
-        hub.refresh_feed()
-
-    async def live_rights(self, event: dict[str, Any]) -> None:
-        """Recheck all sockets after a sign-out or a permission change."""
-        guard.recheck()
 
     @database_sync_to_async
     def _authorize(self, user: Any) -> tuple[Page, SocketAuthorization]:

@@ -203,6 +203,20 @@ class FailedAttempt(models.Model):
         return f"failure from {self.network}"
 
 
+class CacheEntry(models.Model):
+    """A value in ``cache.SharedCache``."""
+
+    key = models.CharField(max_length=64, primary_key=True)
+    value = models.TextField()
+    expires = models.FloatField(null=True, help_text="Unix time.")
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.key
+
+
 class KnownNetwork(models.Model):
     """A network from which a user has signed in. Failures elsewhere do not block the user there."""
 

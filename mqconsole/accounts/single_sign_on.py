@@ -20,7 +20,7 @@ from django.utils.translation import gettext as _
 from mqconsole.accounts.client_ip import client_network
 from mqconsole.accounts.models import User
 from mqconsole.accounts.revalidation import roles_from_claims, store_grant, withdraw_access
-from mqconsole.accounts.throttle import MINUTE_S, increment_minute_counter
+from mqconsole.accounts.throttle import MINUTE_S, is_rate_exceeded
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ MAX_STARTS_PER_MINUTE: Final = 120
 @login_not_required
 def start_sign_in(request: HttpRequest, provider_id: str) -> Any:
     """Redirect to the identity provider."""
-    if increment_minute_counter(f"sso-start:{client_network(request)}") > MAX_STARTS_PER_MINUTE:
+    if is_rate_exceeded(f"sso-start:{client_network(request)}", MAX_STARTS_PER_MINUTE):
         text = _("There were too many sign-in attempts from your address. Try again in a minute.")
         return HttpResponse(text, "text/plain; charset=utf-8", 429, headers={"Retry-After": str(MINUTE_S)})
     return views.login(request, provider_id)

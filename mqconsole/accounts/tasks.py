@@ -14,7 +14,7 @@ from django.utils import timezone
 from brokers.features.retention.operations import retention_period
 from brokers.framework.db.batches import delete_in_batches
 from mqconsole.accounts import revalidation
-from mqconsole.accounts.models import ApiToken, FailedAttempt, KnownNetwork, User
+from mqconsole.accounts.models import ApiToken, CacheEntry, FailedAttempt, KnownNetwork, User
 from mqconsole.accounts.throttle import FAILURE_WINDOW, TRUST_PERIOD
 
 REVALIDATION_TIMEOUT_S: Final = 30
@@ -41,6 +41,9 @@ def revalidate_single_sign_on_users() -> None:
 def delete_expired_sign_in_records() -> None:
     """Delete expired sessions, failed attempts, known networks, API tokens and the admin site's recent actions."""
     now = timezone.now()
+    CacheEntry.objects.filter(
+        expires__lte=now.timestamp()
+    ).delete()  # One statement, because keys are reused.
     # The audit log keeps the history of tokens, and of changes to users and roles.
     before = now - retention_period("events")
     for expired in (

@@ -10,10 +10,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from django.conf import settings
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.dispatch import Signal
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
@@ -147,14 +147,13 @@ class DeviceCookieMiddleware:
         return response
 
 
-def increment_minute_counter(name: str) -> int:
-    """Count one event and return the number of events called ``name`` in this minute.
-
-    The count covers all web processes if the cache is Redis.
-    """
-    key = f"{name}:{int(time.time()) // MINUTE_S}"
-    cache.add(key, 0, 2 * MINUTE_S)
+def is_rate_exceeded(name: str, max_per_minute: int) -> bool:
+    """Count one event called ``name``, and return whether this minute has had too many, in all web processes."""
+    key, counters = f"{name}:{int(time.time()) // MINUTE_S}", caches["rates"]
+    # Read first, so that a flood of rejected requests does not write to the database.
+    if cast(int, counters.get_or_set(key, 0, 2 * MINUTE_S)) >= max_per_minute:
+        return True
     try:
-        return int(cache.incr(key))
+        return counters.incr(key) > max_per_minute
     except ValueError:
-        return 1  # the key expired between the two calls
+        return False  # the key expired between the two calls

@@ -24,7 +24,7 @@ from mqconsole.accounts.client_ip import client_address, network_of
 from mqconsole.accounts.mfa import needs_second_factor_setup
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.revalidation import revalidate
-from mqconsole.accounts.throttle import increment_minute_counter
+from mqconsole.accounts.throttle import is_rate_exceeded
 from mqconsole.accounts.views.tokens import SCOPE_PERMISSIONS
 
 DEFAULT_PAGE_SIZE: Final = 100
@@ -168,7 +168,7 @@ def authenticate(request: HttpRequest, scope: ApiToken.Scope = ApiToken.Scope.ME
     token = tokens.filter(digest=ApiToken.hash_key(key.strip())).first()
     if token is None or not _is_usable(token):
         # Keys cannot be guessed, so failures never block a valid token from the same address.
-        if increment_minute_counter(f"api-bad:{network_of(address)}") > settings.API_FAILURES_PER_MINUTE:
+        if is_rate_exceeded(f"api-bad:{network_of(address)}", settings.API_FAILURES_PER_MINUTE):
             raise ApiError(
                 429, "rate-limited", "Too many invalid tokens from this address. Retry in a minute."
             )
@@ -179,7 +179,7 @@ def authenticate(request: HttpRequest, scope: ApiToken.Scope = ApiToken.Scope.ME
             "invalid-token",
             "This token is unknown, expired or revoked, or its owner must sign in to the console again.",
         )
-    if increment_minute_counter(f"api:{token.pk}") > settings.MQ_API_RATE:
+    if is_rate_exceeded(f"api:{token.pk}", settings.MQ_API_RATE):
         raise ApiError(
             429,
             "rate-limited",

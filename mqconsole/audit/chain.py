@@ -16,6 +16,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from django.conf import settings
 from django.core.cache import cache
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -149,16 +150,16 @@ def verify_and_cache() -> Verification:
     This takes milliseconds for hundreds of events, and seconds for hundreds of thousands.
     """
     verification = verify()
-    cache.set(_CACHE_KEY, verification, None)
+    cache.set(_CACHE_KEY, msgspec.to_builtins(verification), None)
     return verification
 
 
 def latest_verification() -> Verification | None:
     """Return the latest result, verifying a short chain again if needed.
 
-    Returns None for a long chain that has not been verified since the console started.
+    Returns None for a long chain that has never been verified.
     """
-    cached: Verification | None = cache.get(_CACHE_KEY)
+    cached: Verification | None = msgspec.convert(cache.get(_CACHE_KEY), Verification | None)
     if cached is not None and (timezone.now() - cached.at).total_seconds() < VERIFICATION_TTL_S:
         return cached
     head = Head.objects.filter(pk=1).first()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -78,11 +78,13 @@ def test_private_files_of_the_alpine_user_are_read(
     assert "the Erlang cookie has fewer than 16 characters" in broker.logs()
 
 
-def start_listed(podman: Podman, image: str, name: str, hosts: list[str]) -> Container:
+def start_listed(
+    podman: Podman, image: str, name: str, hosts: list[str], command: Sequence[str] = NODE_ONLY
+) -> Container:
     nodes = ",".join(f"rabbit@{host}" for host in hosts)
     arguments = f"-setcookie short -rabbit cluster_nodes {{[{nodes}],disc}}"
     env = {"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": arguments}
-    return podman.start(name, image, *NODE_ONLY, env=env, options=[f"--hostname={name}"])
+    return podman.start(name, image, *command, env=env, options=[f"--hostname={name}"])
 
 
 def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_volume(
@@ -105,6 +107,19 @@ def test_a_list_of_the_first_node_forms_one_cluster_even_if_that_node_loses_its_
     # If no member contacts it in time, it starts alone, and a member then makes it join.
     until_ready(
         lambda: "orders" in first.exec("rabbitmqctl", "list_queues", check=False).stdout, "it has joined"
+    )
+
+
+def test_every_node_of_a_cluster_serves_the_console(podman: Podman, image: str) -> None:
+    hosts = ["first", "second", "third"]
+    nodes = [start_listed(podman, image, name, hosts, command=()) for name in hosts]
+    request = ("wget", "--no-proxy", "-qO-", "http://127.0.0.1:15672/login/")
+    until_ready(
+        lambda: sum("only nodes run here" in node.logs() for node in nodes) == 2, "one console is left"
+    )
+    until_ready(
+        lambda: all("csrfmiddlewaretoken" in node.exec(*request, check=False).stdout for node in nodes),
+        "every management port shows the sign-in form",
     )
 
 

@@ -9,7 +9,9 @@ from typing import Final
 from urllib.parse import urljoin
 
 from brokers.embedded.engine.config import ClusterConfig
+from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.http_api import PROCESS_NAME
+from brokers.embedded.http_api.console.upstream import REMOTE_CONSOLE_FILE
 from brokers.embedded.http_api.server.settings import IPV6_LOOPBACK, Listener, Service, Settings
 from brokers.embedded.supervisor.child import WITHOUT_CONSOLE_SECRETS, Child, ProcessSpec, python_command
 from brokers.embedded.supervisor.home import AMQP_HOST_SETTINGS, HomeError, Port, check_ports
@@ -47,6 +49,15 @@ def console_url(config: ClusterConfig) -> str | None:
     return urljoin(api_url, "/") if api_url and env.MQ_CONSOLE_URL is None else None
 
 
+def record_remote_console(config: ClusterConfig, host: str) -> None:
+    """Make the management ports name the console's machine, or in a container, relay browsers to it."""
+    node = next((node for node in config.nodes if node.host == host), None)
+    port = Settings.parse(os.environ, config.host).port(config, node, Service.HTTP) if node else None
+    if env.MQ_CONSOLE_URL is None:
+        address = f"{host} {port if port and env.MQ_CONTAINER else 0}"
+        write_atomically(config.home / REMOTE_CONSOLE_FILE, address.encode())
+
+
 def required_ports(config: ClusterConfig) -> list[Port]:
     """Return the ports that the HTTP API process needs to start. Raises ``ConfigError`` for invalid settings."""
     return [_port(listener) for listener in _listeners(config) if listener.is_required]
@@ -64,6 +75,7 @@ def is_listening(config: ClusterConfig) -> bool:
 
 async def start(supervisor: Supervisor, config: ClusterConfig, console: Port | None = None) -> Child:
     """Start the HTTP API process, and warn about optional ports that are in use. Raises StartFailed."""
+    (config.home / REMOTE_CONSOLE_FILE).unlink(missing_ok=True)
     optional = (item for item in _listeners(config) if not item.is_required and item.host != IPV6_LOOPBACK)
     try:
         check_ports(map(_port, optional))

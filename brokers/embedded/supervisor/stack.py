@@ -82,8 +82,9 @@ async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) 
             elif env.MQ_CONTAINER:
                 await supervisor.until_stopped(stack.start_broker(options.web))
                 console_task = supervisor.watch("running the console", stack.run_console_with_retries())
-            elif await supervisor.until_stopped(stack.start()):
-                console_task = supervisor.watch("checking for a takeover", stack.stop_console_on_takeover())
+            else:
+                await supervisor.until_stopped(stack.start())
+                console_task = supervisor.watch("checking for a takeover", stack.follow_console_host())
             await follow_membership(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before startup completed")
@@ -103,15 +104,16 @@ class _Stack:
         self._config = config
         self._supervisor = supervisor
         self._is_exclusive = False
+        self._remote_host = ""
         variables = {"MQ_AMQP_PORT": str(config.local_nodes[0].amqp)}
         self._create_console = partial(ConsoleProcesses, supervisor, config.home, options.web, variables)
         self.console = self._create_console()
 
-    async def start(self) -> bool:
-        """Start the nodes, and the console unless another machine runs it. Return whether it started."""
+    async def start(self) -> None:
+        """Start the nodes, and the console unless another machine runs it."""
         await self._prepare(self._options.web)
         await run_together(self._start_nodes(self._options.web), self.console.load())
-        return await self._start_console()
+        await self._start_console()
 
     async def start_broker(self, console: Port | None) -> None:
         """Start only the nodes and the management API, which forwards browsers to ``console``."""
@@ -124,8 +126,8 @@ class _Stack:
         while True:
             try:
                 check_ports([self._options.web])
-                if await self._start_console():
-                    await self.stop_console_on_takeover()
+                await self._start_console()
+                await self.follow_console_host()
                 return
             except Exception as error:
                 is_expected = isinstance(error, ConfigError | HomeError | StartFailed)
@@ -145,16 +147,15 @@ class _Stack:
         names = ", ".join(node.name for node in self._config.local_nodes)
         self._supervisor.report(f"starting {names}; data and logs are in {self._config.home}")
 
-    async def _start_console(self) -> bool:
+    async def _start_console(self) -> None:
         settings = await self.console.load()
         self._is_exclusive = console_host.is_exclusive(self._config.home, settings.database)
         if self._is_exclusive:
             try:
                 await asyncio.to_thread(console_host.claim, self._config.home, settings.tasks_queue)
             except ConsoleElsewhere as conflict:
-                self._supervisor.report(str(conflict))
-                await self.console.stop()
-                return False
+                await self._defer_to(conflict)
+                return
             except ControlError as error:
                 raise StartFailed(f"cannot determine which machine runs the console: {error}") from error
         else:
@@ -163,7 +164,16 @@ class _Stack:
         await self.console.start()
         has_demo = self._options.demo and await self._start_demo()
         self._supervisor.report_unlogged(self._banner(has_demo))
-        return True
+
+    async def _defer_to(self, conflict: ConsoleElsewhere) -> None:
+        if conflict.host != self._remote_host:
+            self._remote_host = conflict.host
+            self._supervisor.report(str(conflict))
+            await self.console.stop()
+            try:
+                http_api.record_remote_console(ClusterConfig.load(self._config.home), conflict.host)
+            except (OSError, ConfigError) as error:
+                self._supervisor.report(f"warning: the management port cannot lead to the console: {error}")
 
     async def _start_nodes(self, console: Port | None) -> None:
         await start_broker(self._supervisor, self._config, console)
@@ -180,16 +190,14 @@ class _Stack:
             return False
         return True
 
-    async def stop_console_on_takeover(self) -> None:
-        """Stop the local console if another machine took over while this one was partitioned."""
+    async def follow_console_host(self) -> None:
+        """Stop the local console if another machine has taken over, and lead browsers to that machine."""
         while self._is_exclusive:
             await asyncio.sleep(TAKEOVER_POLL_INTERVAL_S)
             try:
                 await asyncio.to_thread(console_host.check, self._config.home)
             except ConsoleElsewhere as error:
-                self._supervisor.report(str(error))
-                await self.console.stop()
-                return
+                await self._defer_to(error)
             except (ControlError, ConfigError):
                 continue  # without a reachable majority, a takeover cannot be detected
 

@@ -9,10 +9,11 @@ from datetime import timedelta
 from typing import Any, Final, Self
 
 from django.db import IntegrityError, transaction
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 from django.utils import timezone, translation
 
 from brokers.domain.errors import ClusterError, RequestRejected
+from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
@@ -77,6 +78,8 @@ def confirm(
     kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
+    fail_abandoned(cluster=cluster, kind=kind.name, target=target)
+    is_inline = not isinstance(kind, BackgroundOperation)
     try:
         with transaction.atomic():
             return Operation.objects.create(
@@ -90,12 +93,22 @@ def confirm(
                 reason=reason,
                 rate=rate,
                 request=request,
+                lease=leases.new_token() if is_inline else "",
+                leased_until=timezone.now() + worker.LEASE_DURATION if is_inline else None,
             )
     except IntegrityError:
         existing = Operation.objects.filter(
             cluster=cluster, kind=kind.name, target=target, state__in=Operation.OPEN_STATES
-        ).first()
-        raise AlreadyInProgress.from_operation(existing) from None
+        )
+        # Repeating the request of a crashed background operation continues it, even if no worker is running.
+        crashed = _with_lost_lease(existing).filter(created_by=created_by, request=request, rate=rate).first()
+        if crashed and not (is_inline or crashed.control_request) and crashed.params == plan.params.as_json():
+            return crashed
+        raise AlreadyInProgress.from_operation(existing.first()) from None
+
+
+def _with_lost_lease(operations: QuerySet[Operation]) -> QuerySet[Operation]:
+    return leases.unleased(operations.exclude(lease=""), worker.LEASE_DURATION)
 
 
 def plan_and_confirm(
@@ -163,7 +176,10 @@ def run(operation: Operation) -> Operation:
     if not confirmed.update(state=Operation.State.RUNNING):
         operation.refresh_from_db()
         return operation
-    with trace_context.operation_span(operation.pk, operation.kind, operation.cluster.slug) as span:
+    with (
+        leases.keep_alive(Operation.objects.filter(pk=operation.pk), worker.LEASE_DURATION, operation.lease),
+        trace_context.operation_span(operation.pk, operation.kind, operation.cluster.slug) as span,
+    ):
         return _run(operation, span)
 
 
@@ -174,7 +190,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
     def report(percent: int, step: str) -> None:
         operation.progress, operation.step = percent, step
-        operation.save(update_fields=["progress", "step", "changed"])
+        operation.leased_until = timezone.now() + worker.LEASE_DURATION  # ``keep_alive`` has a time limit.
+        operation.save(update_fields=["progress", "step", "leased_until", "changed"])
         span.add_event("step", step=step, percent=percent)
 
     try:
@@ -208,8 +225,8 @@ def fail(operation: Operation, reason: str) -> None:
     _finish(operation)
 
 
-def fail_abandoned() -> int:
-    """Fail the operations whose process died, and return their number.
+def fail_abandoned(**filters: Any) -> int:
+    """Fail the operations that match ``filters`` and whose process died, and return their number.
 
     Background operations are skipped, because another worker resumes them. An unknown type belongs to a newer
     release, or was removed, so it fails only after ``UNKNOWN_TYPE_TIMEOUT``.
@@ -231,10 +248,12 @@ def fail_abandoned() -> int:
             _("The process for this operation stopped before it started. Nothing was changed."),
         ),
     )
+    inline = Operation.objects.filter(is_due, **filters).exclude(kind__in=background_type_names())
     return sum(
-        Operation.objects.filter(is_due, state=state, changed__lt=now - timeout)
-        .exclude(kind__in=background_type_names())
-        .update(
+        (
+            _with_lost_lease(inline.filter(state=state))
+            | inline.filter(state=state, changed__lt=now - timeout)
+        ).update(
             state=Operation.State.FAILED,
             error=message,
             finished=now,

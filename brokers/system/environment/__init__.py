@@ -60,7 +60,7 @@ class Data(Section):
     DATABASE_PASSWORD = Variable(EXACT_TEXT, "", is_secret=True)
     """Password of the PostgreSQL user, if `DATABASE_URL` has none. It needs no percent-encoding."""
     REDIS_URL = Variable(TEXT, "", is_secret=True)
-    """Channel layer and cache, required for more than one web process"""
+    """Speeds up live pages with several web processes. See [outages](runbooks/redis-unavailable.md)."""
     MQ_ADMIN_PASSWORD = Variable(EXACT_TEXT, "", "generated once", is_secret=True)
     """Initial password of the console user `admin`. With `MQ_BROKER_SIGN_IN`, that user requires it."""
     MQ_SECRET_KEY = Variable(EXACT_TEXT, "", "generated once", is_secret=True)

@@ -443,6 +443,12 @@ _BUILTIN_RULES: Final = (
         message=_("The collector has sent no heartbeat for {value}."),
     ),
     _builtin(
+        "redis-unavailable", "console", "heartbeat_age", scope="redis", threshold=15, keep_firing=5,
+        name=_("Redis unavailable"),
+        description=_("The console cannot use Redis. It keeps working, but live pages update more slowly."),
+        message=_("Redis has been unavailable for {value}."),
+    ),
+    _builtin(
         "notifications-stuck", "console", "heartbeat_age", scope="notifications", threshold=2 * MINUTE,
         severity="critical", name=_("Notifications not delivered"),
         description=_("A notification has not been delivered. Its channel is failing, or no service is "

@@ -9,7 +9,7 @@ from threading import Barrier, Event
 from typing import Any
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.db import connections
 from django.db.models import F
 from django.test import Client, RequestFactory
@@ -33,7 +33,7 @@ ATTACKER_ADDRESS = "203.0.113.9"
 
 @pytest.fixture(autouse=True)
 def _low_limit(settings: Any) -> None:
-    cache.clear()
+    caches["local"].clear()
     settings.MQ_LOGIN_FAILURES = LIMIT
 
 

@@ -19,7 +19,7 @@ from allauth.socialaccount.internal.jwtkit import verify_and_decode
 from allauth.socialaccount.models import SocialAccount
 from allauth.socialaccount.providers.openid_connect.views import OpenIDConnectOAuth2Adapter
 from django.contrib.sessions.models import Session
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.db import connection
 from django.db.models import F
 from django.test import Client
@@ -62,7 +62,7 @@ def identity_provider(running_provider: Provider, row: Cluster, settings: Any) -
     settings.SOCIALACCOUNT_PROVIDERS = {
         "openid_connect": {"OAUTH_PKCE_ENABLED": True, "SCOPE": scope, "APPS": [app]}
     }
-    cache.clear()
+    caches["local"].clear()
     settings.MQ_OIDC_URL = running_provider.url
     settings.MQ_OIDC_ROLES = {"mq-ops": "operator", "mq-admins": "admin"}
     return running_provider

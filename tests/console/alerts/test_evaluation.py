@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.db.models import QuerySet
@@ -304,6 +305,24 @@ def test_missing_service_heartbeat_raises_an_alert(clock: Clock, channel: Channe
     clock.evaluate(10)
     assert open_alerts() == [("beat-silent", "beat", "firing")]
     heartbeats.record(heartbeats.BEAT, clock.now)
+    clock.evaluate()
+    clock.evaluate()
+    assert open_alerts() == []
+
+
+@pytest.mark.parametrize(("url", "status"), [("redis://redis", "ok"), ("", "unknown")])
+def test_redis_alert_lasts_until_it_returns_or_is_removed(
+    clock: Clock, settings: Any, monkeypatch: pytest.MonkeyPatch, url: str, status: str
+) -> None:
+    broadcaster = Mock(redis_status="unavailable")
+    monkeypatch.setattr(heartbeats, "broadcaster", broadcaster)
+    monkeypatch.setattr("monitoring.signals.broadcaster", broadcaster)
+    settings.REDIS_URL = "redis://redis"
+    clock.evaluate()
+    assert open_alerts() == []
+    clock.evaluate(20)
+    assert open_alerts() == [("redis-unavailable", "redis", "firing")]
+    settings.REDIS_URL, broadcaster.redis_status = url, status
     clock.evaluate()
     clock.evaluate()
     assert open_alerts() == []

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import caches
 from django.utils import timezone
 
 from brokers.models import Cluster
@@ -21,7 +21,7 @@ API_URL = "/api/v1/clusters/local"
 
 @pytest.fixture(autouse=True)
 def _clear_cache() -> None:
-    cache.clear()
+    caches["local"].clear()
 
 
 @pytest.fixture

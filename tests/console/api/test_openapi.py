@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from django.contrib.staticfiles import finders
-from django.core.cache import cache
+from django.core.cache import caches
 from django.test import Client
 from django.utils import timezone
 from jsonschema import Draft202012Validator
@@ -38,7 +38,7 @@ def document() -> dict[str, Any]:
 
 @pytest.fixture
 def api(row: Cluster, fake: FakeCluster, create_user: Callable[[str], User]) -> Client:
-    cache.clear()
+    caches["local"].clear()
     _, key = ApiToken.issue(create_user("admin"), "test", "admin", timezone.now() + timedelta(days=1))
     return Client(headers={"Authorization": f"Bearer {key}"})
 

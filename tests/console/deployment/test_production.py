@@ -21,8 +21,10 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 import pytest
+from redis import Redis
 
 from brokers.embedded.supervisor.child import terminate_with_parent
+from monitoring.broadcast import REDIS_CHANNEL
 from tests.cluster.harness import free_port
 from tests.prerequisites import skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S, until_ready
@@ -339,3 +341,42 @@ def test_session_is_valid_in_both_web_processes(production: Production) -> None:
     browser.sign_in()
     for _ in range(6):
         assert browser.request("GET", "/clusters/local/operations/")[0] == 200
+
+
+def test_one_time_codes_and_rate_limits_are_atomic_and_shared(production: Production) -> None:
+    code = """
+from concurrent.futures import ThreadPoolExecutor
+from django.core.cache import cache
+from mqconsole.accounts import throttle
+throttle.MINUTE_S = 10**9
+cache.add("code", "expired", -1)
+with ThreadPoolExecutor(8) as pool:
+    print(sum(pool.map(lambda _: cache.add("code", "y", None), range(40))))
+    print(sum(pool.map(lambda _: not throttle.is_rate_exceeded("test", 25), range(40))))
+"""
+    assert production.manage("shell", "-v0", "-c", code).split() == ["1", "25"]
+    assert production.manage("shell", "-v0", "-c", code).split() == ["0", "0"]
+
+
+def test_console_works_while_redis_rejects_it(production: Production) -> None:
+    def wait_for_status(status: str) -> None:
+        until_ready(
+            lambda: f'"redis": "{status}"' in Browser(production).request("GET", "/readyz")[1], status
+        )
+
+    wait_for_status("ok")
+    server: Any = Redis.from_url(production.env["REDIS_URL"])
+    with server:
+        server.config_set("requirepass", "another")
+        try:
+            for client_type in ("normal", "pubsub"):
+                server.client_kill_filter(_type=client_type)
+            wait_for_status("unavailable")
+            test_live_page_receives_changes_from_another_process(production)
+        finally:
+            server.config_set("requirepass", REDIS_PASSWORD)
+        wait_for_status("ok")
+        with server.pubsub(ignore_subscribe_messages=True) as subscription:
+            subscription.subscribe(REDIS_CHANNEL)
+            Browser(production).sign_in()
+            until_ready(subscription.get_message, "changes are announced again")

@@ -153,6 +153,20 @@ def test_duplicate_failover_is_rejected(operator: Client, row: Cluster, fake: Fa
     assert Operation.objects.count() == 1
 
 
+@pytest.mark.parametrize("state", ["confirmed", "running"])
+def test_crashed_failover_does_not_block_a_retry(
+    operator: Client, row: Cluster, fake: FakeCluster, state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(runner, "run", lambda operation: operation)
+        confirm(operator, FAILOVER_URL, {"target": "node2"}, headers=HTMX)
+    Operation.objects.update(state=state)
+    assert confirm(operator, FAILOVER_URL, {"target": "node2"}, headers=HTMX).status_code == 409
+    monkeypatch.setattr("brokers.framework.db.leases.is_holder_dead", lambda token: True)
+    confirm(operator, FAILOVER_URL, {"target": "node2"}, headers=HTMX)
+    assert [operation.state for operation in Operation.objects.order_by("pk")] == ["failed", "done"]
+
+
 def test_dialog_reports_an_unavailable_cluster(operator: Client, fake: FakeCluster) -> None:
     fake.unavailable_reason = "no node answered"
     assert "no node answered" in operator.get(FAILOVER_URL, headers=HTMX).content.decode()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import caches
 from django.test import Client, override_settings
 
 from brokers.adapters.interfaces.nodes import Process
@@ -29,11 +29,11 @@ CLUSTER_URL = "/clusters/local/"
 
 @pytest.fixture(autouse=True)
 def _no_polling_delay(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    cache.clear()
+    caches["local"].clear()
     for module in ("leadership", "membership", "maintenance", "upgrade"):
         monkeypatch.setattr(f"brokers.features.nodes.operations.{module}.POLL_INTERVAL_S", 0)
     yield
-    cache.clear()
+    caches["local"].clear()
 
 
 def plan(kind: str, row: Cluster, **params: Any) -> Plan:

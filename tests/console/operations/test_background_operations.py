@@ -384,6 +384,18 @@ def test_duplicate_operation_is_rejected(
     assert runner.plan_and_confirm(operation_type, row, {"to": 6}).state == "confirmed"
 
 
+def test_retry_continues_a_crashed_operation(
+    row: models.Cluster, operation: Operation, operation_type: CountingOperation
+) -> None:
+    Operation.objects.update(
+        state="running", lease="other", leased_until=timezone.now() + timedelta(minutes=1)
+    )
+    with pytest.raises(runner.AlreadyInProgress):
+        runner.plan_and_confirm(operation_type, row, {"to": 5})
+    Operation.objects.update(leased_until=timezone.now())
+    assert runner.plan_and_confirm(operation_type, row, {"to": 5}) == operation
+
+
 def test_background_operations_are_not_failed_as_abandoned(
     operation: Operation, operation_type: CountingOperation
 ) -> None:

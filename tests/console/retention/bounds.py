@@ -9,6 +9,7 @@ from django.db.models import Model
 
 EXPIRING: Final = {
     "accounts.ApiToken": "delete_expired_sign_in_records",
+    "accounts.CacheEntry": "delete_expired_sign_in_records",
     "accounts.FailedAttempt": "delete_expired_sign_in_records",
     "accounts.KnownNetwork": "delete_expired_sign_in_records",
     "admin.LogEntry": "delete_expired_sign_in_records",

@@ -15,7 +15,7 @@ from allauth.mfa.models import Authenticator
 from allauth.mfa.totp.internal.auth import format_hotp_value, hotp_value, yield_hotp_counters_from_time
 from asgiref.sync import async_to_sync
 from channels.testing import WebsocketCommunicator
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import connection
 from django.test import Client, RequestFactory
@@ -48,7 +48,7 @@ FORM = {"typed": KEY[1], "until": "10", "reason": "old"}
 
 @pytest.fixture(autouse=True)
 def _clear_cache(settings: Any) -> None:
-    cache.clear()
+    caches["local"].clear()
 
 
 @pytest.fixture

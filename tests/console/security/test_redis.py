@@ -4,51 +4,18 @@ from __future__ import annotations
 
 import os
 import pickle
-import runpy
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
-from channels_redis.pubsub import RedisPubSubChannelLayer
 from django.core import checks
-from django.core.cache.backends.redis import RedisCache, RedisCacheClient
-from django.utils.module_loading import import_string
+from django.core.cache import cache
 from kombu.exceptions import ContentDisallowed
 from kombu.serialization import loads, prepare_accept_content
 
-from mqconsole.audit.chain import Verification
+from mqconsole.accounts.models import CacheEntry
 from mqconsole.celery import app
-from mqconsole.paths import SOURCE_ROOT
-from mqconsole.redis_cache import SIGNATURE_BYTES
-
-URL = "redis://127.0.0.1:1/0"
-
-
-class FakeRedis:
-    """The Redis commands that the cache uses, without expiry."""
-
-    def __init__(self) -> None:
-        self.values: dict[str, bytes] = {}
-
-    def get(self, key: str) -> bytes | None:
-        return self.values.get(key)
-
-    def mget(self, keys: list[str]) -> list[bytes | None]:
-        return [self.get(key) for key in keys]
-
-    def set(self, key: str, value: bytes | int, ex: int | None = None, nx: bool = False) -> bool:
-        if nx and key in self.values:
-            return False
-        self.values[key] = b"%d" % value if isinstance(value, int) else value
-        return True
-
-    def exists(self, key: str) -> bool:
-        return key in self.values
-
-    def incr(self, key: str, delta: int) -> int:
-        self.set(key, int(self.values[key]) + delta)
-        return int(self.values[key])
 
 
 class Exploit:
@@ -61,60 +28,20 @@ class Exploit:
         return os.mkdir, (str(self.path),)
 
 
-@pytest.fixture
-def server(monkeypatch: pytest.MonkeyPatch) -> FakeRedis:
-    server = FakeRedis()
-    monkeypatch.setattr(RedisCacheClient, "get_client", lambda *args, **kwargs: server)
-    return server
-
-
-@pytest.fixture
-def redis_settings(tmp_path: Path) -> dict[str, Any]:
-    """Return the settings of a console that has ``REDIS_URL``."""
-    with patch.dict(os.environ, REDIS_URL=URL, MQ_HOME=str(tmp_path / "home")):
-        return runpy.run_path(str(SOURCE_ROOT / "mqconsole" / "settings.py"))
-
-
-@pytest.fixture
-def cache(redis_settings: dict[str, Any], server: FakeRedis) -> Any:
-    config = redis_settings["CACHES"]["default"]
-    return import_string(config["BACKEND"])(config["LOCATION"], config)
-
-
-def test_a_forged_value_is_not_unpickled(cache: Any, server: FakeRedis, tmp_path: Path) -> None:
-    exploit = pickle.dumps(Exploit(tmp_path / "executed"))
-    cache.set("valid", [1.5])
-    valid = server.values[":1:valid"]
-    for forged in (exploit, exploit + valid[-SIGNATURE_BYTES:], exploit + valid, b""):
-        server.values[":1:forged"] = forged
-        assert cache.get("forged", "missing") == "missing"
-        assert cache.get_or_set("forged", lambda: "computed") == "computed"
-        assert cache.get_many(["forged", "valid"]) == {"valid": [1.5]}
+@pytest.mark.django_db
+def test_a_forged_value_is_not_unpickled(tmp_path: Path) -> None:
+    cache.set("other", [1.5])
+    of_other_key = CacheEntry.objects.get().value
+    cache.set("key", "value")
+    for forged in (b64encode(pickle.dumps(Exploit(tmp_path / "executed"))).decode(), of_other_key, ""):
+        CacheEntry.objects.update(value=forged)
+        assert cache.get("key", "missing") == "missing"
+        assert not cache.add("key", "value")
     assert not (tmp_path / "executed").exists()
 
 
-def test_a_value_of_another_secret_key_is_missing(cache: Any, settings: Any) -> None:
-    cache.set("key", "value")
-    settings.SECRET_KEY = "another key"
-    assert cache.get("key") is None
-
-
-def test_counters_locks_and_values_are_shared_with_release_0_9_0(cache: Any) -> None:
-    previous = RedisCache(URL, {})
-    assert cache.add("counter", 0)
-    assert (previous.incr("counter"), cache.incr("counter"), cache.get("counter")) == (1, 2, 2)
-    assert previous.add("lock", True)
-    assert not cache.add("lock", True)
-    for value in (False, "y", [1.5], Verification(problems=["x"])):
-        cache.set("key", value)
-        assert cache.get("key") == previous.get("key") == value
-
-
-def test_the_channel_layer_and_celery_reject_pickles(redis_settings: dict[str, Any], tmp_path: Path) -> None:
+def test_celery_rejects_pickles(tmp_path: Path) -> None:
     exploit = pickle.dumps(Exploit(tmp_path / "executed"))
-    layer = RedisPubSubChannelLayer(**redis_settings["CHANNEL_LAYERS"]["default"]["CONFIG"])
-    with pytest.raises(ValueError, match="extra data"):
-        layer.deserialize(exploit)
     accepted = prepare_accept_content(app.conf.accept_content)
     with pytest.raises(ContentDisallowed):
         loads(exploit, "application/x-python-serialize", "binary", accept=accepted)

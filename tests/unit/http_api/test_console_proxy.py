@@ -18,7 +18,7 @@ from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control.connection_limiter import ConnectionLimiter
 from brokers.embedded.http_api.asgi import ManagementApp
 from brokers.embedded.http_api.console import proxy, signature
-from brokers.embedded.http_api.console.upstream import ConsoleAddress
+from brokers.embedded.http_api.console.upstream import REMOTE_CONSOLE_FILE, ConsoleAddress
 from brokers.embedded.http_api.errors import ApiError
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.server import connection
@@ -276,3 +276,19 @@ async def test_request_that_returns_to_a_management_port_is_not_forwarded_again(
         forwarded, _ = await port.accepted.get()
         reader, _ = await port.send(await forwarded.readuntil(END))
         assert (await reader.readline()).startswith(b"HTTP/1.1 508")
+
+
+@scenario
+async def test_request_is_relayed_once_to_the_machine_with_the_console(tmp_path: Path) -> None:
+    ClusterConfig.ensure(tmp_path, 1, 7001)
+    async with management_port(tmp_path) as remote, management_port(tmp_path) as port:
+        port.console.close()
+        (tmp_path / REMOTE_CONSOLE_FILE).write_text(f"127.0.0.1 {remote.address[1]}")
+        await port.send(b"GET / HTTP/1.1\r\nHost: mq\r\nX-Forwarded-For: 192.0.2.1" + END)
+        forwarded, _ = await remote.accepted.get()
+        head = await forwarded.readuntil(END)
+        assert b"x-forwarded-for: 192.0.2.1, 127.0.0.1\r\n" in head
+        assert b"relayed" not in head
+        remote.console.close()  # That port now finds its own address in the file.
+        reader, _ = await port.send(b"GET / HTTP/1.1\r\nHost: mq" + END)
+        assert b"The console runs on 127.0.0.1" in await reader.readuntil(b"</html>")

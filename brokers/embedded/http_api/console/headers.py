@@ -15,6 +15,8 @@ RawHeaders = list[tuple[bytes, bytes]]
 
 OTHER_PROXY_HEADERS: Final = ("x-forwarded-host", "x-real-ip", "forwarded", "via")
 """Headers that reveal a proxy in front of the management port, which itself adds none of them."""
+RELAY_HEADER: Final = b"x-mqconsole-relayed"
+"""Marks a request from one management port to that of the console's machine."""
 
 _HOP_BY_HOP: Final = frozenset(
     b"connection keep-alive proxy-connection proxy-authorization te trailer transfer-encoding upgrade".split()
@@ -27,6 +29,7 @@ _REWRITTEN: Final = frozenset(
         b"x-forwarded-for",
         b"x-forwarded-proto",
         SIGNATURE_HEADER.encode(),
+        RELAY_HEADER,
     )
 )
 
@@ -42,7 +45,7 @@ def is_websocket_handshake(scope: Scope) -> bool:
     )
 
 
-def request_headers(scope: Scope, signature: str) -> RawHeaders:
+def request_headers(scope: Scope, clients: str, signature: str) -> RawHeaders:
     """Return the request headers to forward to the console. Raises ``ApiError`` 400 for an ambiguous body length.
 
     The framing headers are derived from the parsed request, so the console cannot find another end of the body.
@@ -55,7 +58,7 @@ def request_headers(scope: Scope, signature: str) -> RawHeaders:
     added = {
         "host": received.get("host", "localhost"),
         # The console believes the earlier entries only if this client is in MQ_TRUSTED_PROXIES.
-        "x-forwarded-for": ", ".join([*received.getlist("x-forwarded-for"), scope["client"][0]]).lstrip(),
+        "x-forwarded-for": clients,
         "x-forwarded-proto": "https" if "https" in (scope["scheme"], claimed_scheme) else "http",
         SIGNATURE_HEADER: signature,
         "connection": "close",

@@ -45,15 +45,18 @@ def no_console(status: int, path_prefix: str) -> HTMLResponse:
     return HTMLResponse(page, status, HEADERS)
 
 
-def console_unavailable(status: int, path_prefix: str, base_url: str, *, can_reload: bool) -> HTMLResponse:
-    """Return the page for a console that does not respond. ``base_url`` is its public URL, if there is one."""
+def console_unavailable(
+    status: int, path_prefix: str, base_url: str, host: str, *, can_reload: bool
+) -> HTMLResponse:
+    """Return the page for a console that does not respond. Its public URL and remote ``host`` may be empty."""
     action = "This page reloads automatically." if can_reload else "Go back and try again in a few seconds."
     explanation = f"{action} If the console does not appear within a minute, check its log."
+    title = f"The console runs on {escape(host)}" if host else "The console is starting or unavailable"
+    if host:
+        explanation = "Check that this machine or container is running, and open its management port."
     if base_url:
         explanation += f' Its public URL is <a href="{escape(base_url)}">{escape(base_url)}</a>.'
-    page = _PAGE.format(
-        title="The console is starting or unavailable", explanation=explanation, prefix=path_prefix
-    )
+    page = _PAGE.format(title=title, explanation=explanation, prefix=path_prefix)
     headers = HEADERS | {"retry-after": str(REFRESH_INTERVAL_S)}
     return HTMLResponse(
         page, status, headers | {"refresh": str(REFRESH_INTERVAL_S)} if can_reload else headers

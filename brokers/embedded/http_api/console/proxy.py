@@ -22,7 +22,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from brokers.embedded.http_api.console import headers, pages, signature
-from brokers.embedded.http_api.console.upstream import ConsoleAddress, Upstream
+from brokers.embedded.http_api.console.upstream import REMOTE_CONSOLE_FILE, ConsoleAddress, Upstream
 from brokers.embedded.http_api.errors import ApiError, bad_request, not_found
 
 CONNECTION: Final = "connection"
@@ -83,9 +83,22 @@ class ConsoleProxy:
         elif await self._forward(self.address, scope, receive, send):
             return
         else:
+            remote = self._find_remote_console()
+            # The browser usually cannot reach the other container. A relay is not encrypted, so HTTPS gets none.
+            can_relay = scope["scheme"] == "http" and headers.RELAY_HEADER not in dict(scope["headers"])
+            if remote and remote.port and can_relay and await self._forward(remote, scope, receive, send):
+                return
             status = HTTPStatus.OK if is_root else HTTPStatus.SERVICE_UNAVAILABLE
-            response = pages.console_unavailable(status, path_prefix, self.base_url, can_reload=is_read)
+            host = remote.host if remote else ""
+            response = pages.console_unavailable(status, path_prefix, self.base_url, host, can_reload=is_read)
         await response(scope, receive, send)
+
+    def _find_remote_console(self) -> ConsoleAddress | None:
+        try:
+            host, _, port = (self.home / REMOTE_CONSOLE_FILE).read_text(encoding="utf-8").rpartition(" ")
+        except FileNotFoundError:
+            return None
+        return ConsoleAddress(host, int(port))
 
     async def _forward(self, address: ConsoleAddress, scope: Scope, receive: Receive, send: Send) -> bool:
         """Proxy a request to the console. If it does not respond, send the client nothing and return False."""
@@ -93,15 +106,20 @@ class ConsoleProxy:
         if not target.startswith(b"/") or scope["method"] == "CONNECT":
             raise bad_request("The request target must be a path")
         received = Headers(scope=scope)
-        if signature.is_signed(
-            self.home, received.get("x-forwarded-for", ""), received.get(signature.SIGNATURE_HEADER, "")
-        ):
+        clients = ", ".join(received.getlist("x-forwarded-for"))
+        client_signature = received.get(signature.SIGNATURE_HEADER, "")
+        if not signature.is_signed(self.home, clients, client_signature):
+            clients = ", ".join(filter(None, (clients, scope["client"][0])))
+            client_signature = signature.sign(self.home, scope["client"][0])
+        elif headers.RELAY_HEADER not in dict(scope["headers"]):
             raise ApiError(
                 HTTPStatus.LOOP_DETECTED,
                 "loop_detected",
                 "MQ_CONSOLE_URL leads to a management port; set it to the console's own port (MQ_HTTP_PORT)",
             )
-        forwarded = headers.request_headers(scope, signature.sign(self.home, scope["client"][0]))
+        forwarded = headers.request_headers(scope, clients, client_signature)
+        if address != self.address:
+            forwarded.append((headers.RELAY_HEADER, b"1"))
         request = h11.Request(method=scope["method"], target=target, headers=forwarded)
         client: ClientConnection = scope["state"][CONNECTION]
         client.set_deadline(STALL_TIMEOUT_S)

@@ -13,6 +13,8 @@ from brokers.embedded.engine.resolver import resolve
 
 CONNECT_TIMEOUT_S: Final = 3.0
 READ_BYTES: Final = 64 << 10
+REMOTE_CONSOLE_FILE: Final = "remote-console"
+"""Exists in MQ_HOME while another machine runs the console. Contains its host, and the port to relay to or 0."""
 
 
 @dataclass(frozen=True, slots=True)

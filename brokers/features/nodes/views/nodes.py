@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Final
 
-from django.core.cache import cache
+from django.core.cache import caches
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
 from django.utils.functional import cached_property
@@ -127,7 +127,7 @@ def usage_context(cluster: Cluster, name: str) -> dict[str, Any]:
     key = f"usage-{cluster.pk}-{naming.dom_id(name)}"
     try:
         return {
-            "usage": cache.get_or_set(
+            "usage": caches["local"].get_or_set(
                 key, lambda: cluster.adapter().node_control().usage(name), USAGE_CACHE_TTL_S
             )
         }
