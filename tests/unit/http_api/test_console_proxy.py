@@ -284,11 +284,13 @@ async def test_request_is_relayed_once_to_the_machine_with_the_console(tmp_path:
     async with management_port(tmp_path) as remote, management_port(tmp_path) as port:
         port.console.close()
         (tmp_path / REMOTE_CONSOLE_FILE).write_text(f"127.0.0.1 {remote.address[1]}")
-        await port.send(b"GET / HTTP/1.1\r\nHost: mq\r\nX-Forwarded-For: 192.0.2.1" + END)
+        await port.send(b"GET /login/ HTTP/1.1\r\nHost: mq\r\nX-Forwarded-For: 192.0.2.1" + END)
         forwarded, _ = await remote.accepted.get()
         head = await forwarded.readuntil(END)
         assert b"x-forwarded-for: 192.0.2.1, 127.0.0.1\r\n" in head
         assert b"relayed" not in head
-        remote.console.close()  # That port now finds its own address in the file.
         reader, _ = await port.send(b"GET / HTTP/1.1\r\nHost: mq" + END)
+        assert (await reader.readline()).startswith(b"HTTP/1.1 200"), "a frozen console fails no health check"
+        remote.console.close()  # That port now finds its own address in the file.
+        reader, _ = await port.send(b"GET /login/ HTTP/1.1\r\nHost: mq" + END)
         assert b"The console runs on 127.0.0.1" in await reader.readuntil(b"</html>")

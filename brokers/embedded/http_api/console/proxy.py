@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -31,6 +32,8 @@ STALL_TIMEOUT_S: Final = 120.0
 """Time that a transfer may make no progress. The console pings an idle WebSocket every 20 s."""
 RESPONSE_TIMEOUT_S: Final = 600.0
 """Time for the console to start its response or produce its next part."""
+ROOT_RELAY_TIMEOUT_S: Final = 2.0
+"""Keeps a frozen console on another machine from failing this node's health check."""
 
 _log = logging.getLogger(__name__)
 
@@ -86,8 +89,11 @@ class ConsoleProxy:
             remote = self._find_remote_console()
             # The browser usually cannot reach the other container. A relay is not encrypted, so HTTPS gets none.
             can_relay = scope["scheme"] == "http" and headers.RELAY_HEADER not in dict(scope["headers"])
-            if remote and remote.port and can_relay and await self._forward(remote, scope, receive, send):
-                return
+            if remote and remote.port and can_relay:
+                with suppress(TimeoutError):  # The page below reports it.
+                    async with asyncio.timeout(ROOT_RELAY_TIMEOUT_S if is_root else None):
+                        if await self._forward(remote, scope, receive, send):
+                            return
             status = HTTPStatus.OK if is_root else HTTPStatus.SERVICE_UNAVAILABLE
             host = remote.host if remote else ""
             response = pages.console_unavailable(status, path_prefix, self.base_url, host, can_reload=is_read)
