@@ -50,7 +50,7 @@ def record(name: str, at: datetime | None = None) -> None:
 
 def record_redis_status(now: datetime) -> None:
     broadcaster.start()
-    if not settings.REDIS_URL or broadcaster.redis_status == "ok":
+    if broadcaster.redis_status == "ok":
         Heartbeat.objects.filter(pk=REDIS).delete()
     elif broadcaster.redis_status == "unavailable":
         Heartbeat.objects.get_or_create(pk=REDIS, defaults={"at": now})
@@ -75,6 +75,8 @@ def ages(now: float) -> dict[str, float]:
     latest_plausible = datetime.fromtimestamp(now, UTC) + leases.MAX_CLOCK_SKEW
     valid = {name: at for name, at in rows.items() if at <= latest_plausible}
     resumed = valid.get(EVALUATION_RESUMED)
+    if not settings.REDIS_URL:
+        rows.pop(REDIS, None)
     ages_s = {REDIS: 0.0} if settings.REDIS_URL else {}
     for name in rows.keys() - {EVALUATION_RESUMED}:
         since = max((at for at in (valid.get(name), resumed) if at is not None), default=None)

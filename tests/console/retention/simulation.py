@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import pytest
 from django.contrib.auth.models import Group
+from django.core.cache import cache
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
@@ -174,6 +175,7 @@ class ConsoleSimulation:
 
     def _use_console(self) -> None:
         client, admin, now = self._sign_in(PASSWORD), self._admin, self._clock.now
+        cache.add(f"used one-time code {self._day}", "y", 90)
         client.post(reverse("admin:auth_group_change", args=(self._role.pk,)), {"name": self._role.name})
         ApiToken.issue(admin, "expires", ApiToken.Scope.READ, now + timedelta(days=1))
         ApiToken.issue(admin, "revoked", ApiToken.Scope.READ, now + timedelta(days=365))[0].revoke()
