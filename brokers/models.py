@@ -11,13 +11,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Self, TypeVar
 
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core.exceptions import ValidationError
 from django.db import models, transaction
 from django.db.models import Q
+from django.db.models.functions import Concat, Length
 from django.utils import timezone
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
@@ -34,8 +35,8 @@ from brokers.framework.db.name_fields import EscapedJSONField, NameField, Transl
 from brokers.framework.permissions.authorization import (
     EXPORT,
     READ,
+    RECORD_PERMISSIONS,
     UNMASK,
-    VIEW_OPERATIONS,
     Access,
     AccessDenied,
     Principal,
@@ -47,6 +48,7 @@ from brokers.framework.permissions.permission_scope import WHOLE_CLUSTER, Scope
 from brokers.signals import operation_state_changed
 from brokers.text.bodies.masking import MAX_PATH_CHARS, PATTERNS, Mask, parse_path
 from brokers.text.bodies.message_body import Body, DecodedBody, Schema, decode_bodies
+from brokers.text.naming import queue_name
 from brokers.text.operation_labels import IMPLIED_TARGETS, format_target, operation_title
 from brokers.text.patterns.wildcards import matcher, matches_wildcard
 
@@ -152,7 +154,7 @@ class ClusterQuerySet(models.QuerySet["Cluster"]):
             cluster.scope = principal.scope(permission, cluster.slug)
             cluster.read_scope = principal.scope(READ, cluster.slug)
             cluster.export_scope = principal.scope(EXPORT, cluster.slug)
-            cluster.operation_scope = principal.scope(VIEW_OPERATIONS, cluster.slug)
+            cluster.record_scopes = {name: principal.scope(name, cluster.slug) for name in RECORD_PERMISSIONS}
             cluster.masking = Masking.load(principal.scope(UNMASK, cluster.slug))
         return [cluster for cluster in clusters if cluster.scope.patterns]
 
@@ -191,8 +193,8 @@ class Cluster(models.Model):
     read_scope: Scope = WHOLE_CLUSTER
     """The queues whose messages the principal may read."""
     export_scope: Scope = WHOLE_CLUSTER
-    operation_scope: Scope = WHOLE_CLUSTER
-    """The queues whose operations the principal may see."""
+    record_scopes: Mapping[str, Scope] = dict.fromkeys(RECORD_PERMISSIONS, WHOLE_CLUSTER)
+    """The queues whose operations, events and alerts the principal may see, by permission."""
     masking: Masking = Masking()
     principal: Principal | None = None
     """The user that ``accessible_to`` loaded this row for. None stands for the console itself."""
@@ -232,6 +234,10 @@ class Cluster(models.Model):
         except AccessDenied:
             return False
         return True
+
+    def can_view_all(self, permission: str) -> bool:
+        """Return whether the principal sees all of this cluster's records that require ``permission``."""
+        return self.scope.is_whole_cluster and self.record_scopes[permission].is_whole_cluster
 
     def other_operable_clusters(self) -> list[Cluster]:
         """Return the other clusters that this row's principal may operate in their entirety."""
@@ -406,13 +412,67 @@ class Operation(models.Model):
         return (self.finished - self.started).total_seconds()
 
 
-class EventQuerySet(models.QuerySet["Event"]):
+Record = TypeVar("Record", bound=models.Model)
+
+
+class ScopedQuerySet(models.QuerySet[Record]):
+    """The only way to read events, alerts, rules and silences for a user. See tests/unit/test_scoped_reads.py."""
+
+    @property
+    def _permission(self) -> str:
+        return f"{self.model._meta.app_label}.view_{self.model._meta.model_name}"
+
+    def visible_in(self, cluster: Cluster) -> Self:
+        """Return the rows of ``cluster``, or of all clusters, that the principal of ``cluster`` may see.
+
+        A row's queue must be in the scope of both the page's permission and the model's view permission. A row
+        that names no queue requires both for the whole cluster.
+        """
+        is_shared = Q(cluster=None) if self.model._meta.get_field("cluster").null else Q()
+        rows = self.filter(Q(cluster=cluster) | is_shared)
+        if cluster.can_view_all(self._permission):
+            return rows
+        if not issubclass(self.model, SubjectRecord):
+            return rows.none()
+        scopes = cluster.scope, cluster.record_scopes[self._permission]
+        # One unambiguous value for each queue, because SQLite limits the number of alternatives in a condition.
+        key = Concat(Length("vhost"), models.Value(":"), "vhost", "queue", output_field=models.TextField())
+        queues = rows.exclude(queue="").order_by().values_list(key, "vhost", "queue").distinct()
+        keys = [value for value, *queue in queues if all(scope.includes(*queue) for scope in scopes)]
+        return rows.alias(key=key).filter(key__in=keys)
+
+    def visible_to(self, user: Any) -> Self:
+        """Return the rows that ``user`` (or a ``Principal``) may see in any cluster."""
+        is_visible = Q(pk__in=())
+        for cluster in Cluster.objects.accessible_to(user, self._permission):
+            is_visible |= Q(pk__in=self.visible_in(cluster).values("pk"))
+        return self.filter(is_visible)
+
+
+class SubjectRecord(models.Model):
+    """A record that can be about a queue. The fields are empty for other subjects, and if the queue is unknown."""
+
+    vhost = NameField(max_length=600, blank=True, default="", db_default="")
+    queue = NameField(max_length=600, blank=True, default="", db_default="")
+
+    class Meta:
+        abstract = True
+
+
+class EventQuerySet(ScopedQuerySet["Event"]):
+    def about(self, *queues: tuple[str, str]) -> EventQuerySet:
+        """Return the events of ``queues``, and those of earlier releases that have only the same display name."""
+        matches = Q(queue="", subject__in=[queue_name(*queue) for queue in queues])
+        for vhost, name in queues:
+            matches |= Q(vhost=vhost, queue=name)
+        return self.filter(matches)
+
     def root_causes(self) -> EventQuerySet:
         """Exclude leader changes caused by a node failure. The node's event includes their count."""
         return self.filter(Q(subject="") | Q(node=""))
 
 
-class Event(models.Model):
+class Event(SubjectRecord):
     """A node stopped or recovered, a queue's leader changed, or a client modified a queue.
 
     Ongoing problems are tracked as alerts, not events.

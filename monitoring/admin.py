@@ -36,10 +36,11 @@ class ChangeInline(ReadOnly, admin.TabularInline):
 @admin.register(Alert)
 class AlertAdmin(ReadOnlyAdmin):
     list_display = ("text", "rule", "cluster", "severity", "state", "silenced", "fired", "resolved")
-    list_filter = ("state", "severity", "cluster", "rule", "fired")
-    search_fields = ("text", "subject", "note")
+    list_filter = ("state", "severity", "cluster", "fired")
+    search_fields = ("text", "subject", "note", "rule__name")
     date_hierarchy = "started"
     list_select_related = ("rule", "cluster")
+    exclude = ("cause",)  # It can be outside the user's scope.
     inlines = (ChangeInline,)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urljoin, urlsplit
+from urllib.parse import quote, unquote, urljoin, urlsplit
 
 import dj_database_url
 from django.core.exceptions import ImproperlyConfigured
@@ -13,7 +13,7 @@ from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, check_home_format
 from brokers.embedded.supervisor import private_files
 from brokers.system.environment import ConfigError, Environment
-from brokers.system.environment.variable import MailServer
+from brokers.system.environment.variable import SMTP_PORTS
 from mqconsole import paths
 
 env = Environment(error=ImproperlyConfigured)
@@ -156,17 +156,17 @@ TEMPLATES = [
 try:
     _database: dict[str, Any] = dict(
         dj_database_url.parse(
-            env.DATABASE_URL or f"sqlite:///{quote(str(MQ_HOME / 'console.sqlite3'))}",
+            env.DATABASE_URL.reveal() or f"sqlite:///{quote(str(MQ_HOME / 'console.sqlite3'))}",
             # Under ASGI each request has its own thread, so a persistent connection would leak.
             conn_max_age=0,
         )
     )
-except ValueError as error:
-    # The message leaves out the value, which may contain a password.
+except ValueError:
+    # The message leaves out the value and the cause, which may contain a password.
     raise ImproperlyConfigured(
         "DATABASE_URL is not a valid database URL. Write it as postgres://user:password@host/database, "
         "with special characters percent-encoded."
-    ) from error
+    ) from None
 if _password := env.DATABASE_PASSWORD:
     if _database["ENGINE"] == "django.db.backends.sqlite3":
         raise ImproperlyConfigured(
@@ -199,7 +199,7 @@ elif _database["ENGINE"] == "django.db.backends.postgresql":
 DATABASES = {"default": _database}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-REDIS_URL = env.REDIS_URL
+REDIS_URL = env.REDIS_URL.reveal()
 CHANNEL_LAYERS: dict[str, dict[str, Any]] = {
     "default": {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [REDIS_URL]}}
     if REDIS_URL
@@ -341,7 +341,7 @@ WHITENOISE_ALLOW_ALL_ORIGINS = False
 
 # --- Celery ---
 
-CELERY_BROKER_URL = env.MQ_CELERY_BROKER  # None: the embedded cluster, see celery.py
+CELERY_BROKER_URL = env.MQ_CELERY_BROKER.reveal() or None  # None: the embedded cluster, see celery.py
 # Remote control lets any client of the virtual host read the worker's settings, including secrets, or stop it.
 CELERY_WORKER_ENABLE_REMOTE_CONTROL = False
 CELERY_WORKER_SEND_TASK_EVENTS = False
@@ -384,11 +384,11 @@ _port = _management_port if _allows_any_host and env.MQ_HTTP_HOST == "127.0.0.1"
 _base_url = env.MQ_BASE_URL or (f"https://{_host}" if MQ_HTTPS else f"http://{_host}:{_port}")
 MQ_BASE_URL = urljoin(_base_url, CONSOLE_BASE_PATH)
 MQ_NOTIFICATIONS_A_MINUTE = env.MQ_NOTIFICATIONS_A_MINUTE
-_mail = env.MQ_SMTP_URL or MailServer()
-EMAIL_HOST = _mail.host
-EMAIL_PORT = _mail.port
-EMAIL_HOST_USER = _mail.user
-EMAIL_HOST_PASSWORD = _mail.password
+_mail = urlsplit(env.MQ_SMTP_URL.reveal())
+EMAIL_HOST = _mail.hostname or ""
+EMAIL_PORT = _mail.port or SMTP_PORTS.get(_mail.scheme, 25)
+EMAIL_HOST_USER = unquote(_mail.username or "")
+EMAIL_HOST_PASSWORD = unquote(_mail.password or "")
 EMAIL_USE_TLS = _mail.scheme == "smtp"
 EMAIL_USE_SSL = _mail.scheme == "smtps"
 EMAIL_TIMEOUT = 10  # seconds for each step of an SMTP session

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from django.contrib import admin
+from django.db.models import QuerySet
 from django.http import HttpRequest
 
 from brokers.admin import broker_users, masking_rules, message_schemas
 from brokers.features.clusters.forms import ClusterForm
-from brokers.models import Cluster, Event, Operation
+from brokers.models import Cluster, Event, Operation, ScopedQuerySet
 
 __all__ = ["ReadOnly", "ReadOnlyAdmin", "broker_users", "masking_rules", "message_schemas"]
 
@@ -30,6 +31,10 @@ class ReadOnly:
 class ReadOnlyAdmin(ReadOnly, admin.ModelAdmin):
     list_per_page = 50
     show_full_result_count = False
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        rows = super().get_queryset(request)
+        return rows.visible_to(request.user) if isinstance(rows, ScopedQuerySet) else rows
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
         """Allow only the list's own filters. Django would accept any field, such as ``result__icontains``."""

@@ -27,7 +27,7 @@ def storage_options(url: str) -> dict[str, Any]:
     if not url.startswith(SCHEMES):
         return {}
     return {
-        "endpoint_url": env.MQ_BACKUP_S3_ENDPOINT,
+        "endpoint_url": env.MQ_BACKUP_S3_ENDPOINT.reveal() or None,
         "use_listings_cache": False,  # other processes write to the same bucket
         "config_kwargs": {
             "s3": {"addressing_style": "path"} if env.MQ_BACKUP_S3_PATH_STYLE else {},
@@ -60,9 +60,9 @@ class RemoteFileSystem:
             except OSError:
                 raise
             except _connection_errors() as error:
-                raise ConnectionError(str(error)) from error
+                raise ConnectionError(env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))) from None
             except _request_errors() as error:
-                raise OSError(str(error)) from error
+                raise OSError(env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))) from None
 
         return wrapper
 

@@ -19,6 +19,7 @@ from brokers.backup_storage import remote
 from brokers.backup_storage.errors import BackupError, StoreFailed, StoreUnavailable
 from brokers.backup_storage.remote import RemoteFileSystem
 from brokers.system.directories import create_directory, sync_directory
+from brokers.system.secret_url import SecretUrl
 from brokers.text.translatable import gettext as _
 
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,79}")
@@ -41,13 +42,16 @@ class Store:
     """The file names allowed within a backup."""
 
     def __init__(self, url: str | None = None) -> None:
-        self.url = url or settings.MQ_BACKUPS
+        location = SecretUrl(url or settings.MQ_BACKUPS, "path")
+        self.url = str(location)
+        """The URL for display, without its secrets."""
         try:
-            filesystem, root = fsspec.core.url_to_fs(self.url, **remote.storage_options(self.url))
+            filesystem, root = fsspec.core.url_to_fs(location.reveal(), **remote.storage_options(self.url))
         except (ImportError, ValueError, OSError) as error:
             raise BackupError(
-                _("cannot store backups at %(store)s: %(error)s") % {"store": self.url, "error": error}
-            ) from error
+                _("cannot store backups at %(store)s: %(error)s")
+                % {"store": self.url, "error": location.redact(str(error))}
+            ) from None
         self._root: str = root.rstrip("/")
         self._is_local = "file" in (
             filesystem.protocol if isinstance(filesystem.protocol, tuple) else (filesystem.protocol,)

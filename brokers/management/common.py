@@ -28,6 +28,7 @@ from brokers.management.interruption import (
 from brokers.management.options import read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
+from brokers.system.secret_url import SecretUrl
 
 PROGRESS_BAR_WIDTH: Final = 30
 PARTIAL_EXIT_STATUS: Final = 3
@@ -257,6 +258,8 @@ def parse_time(text: str) -> float:
 
 def store_location(text: str) -> str:
     """Return a URL unchanged and a path as an absolute path, because other processes read it later."""
+    if "://" in text and str(url := SecretUrl(text, "path")) != text:  # Operations store and display it.
+        raise CommandError(f"Remove the credentials from {url}. Set them in MQ_BACKUPS or FSSPEC_ variables.")
     return os.path.abspath(os.path.expanduser(text)) if text and "://" not in text else text
 
 

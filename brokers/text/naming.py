@@ -43,11 +43,6 @@ def queue_name(vhost: str, name: str) -> str:
     return name if vhost == "/" else f"{vhost}: {name}"
 
 
-def split_queue_name(text: str) -> list[tuple[str, str]]:
-    """Return each (virtual host, name) for which ``queue_name`` returns ``text`` by adding a prefix."""
-    return [(text[:at], text[at + 2 :]) for at in range(len(text)) if text.startswith(": ", at)]
-
-
 def dom_id(*names: str) -> str:
     """Return a safe element ID for ``names`` that is identical in every process."""
     digest = blake2b("\0".join(names).encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()

@@ -32,6 +32,7 @@ from monitoring.diagnosis.causes import Diagnosis
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Notification, Rule, Silence
 from monitoring.models.alerts import Severity, Suppression
+from monitoring.timeseries.subject import queue_of_subject
 
 VALUE_REFRESH_INTERVAL: Final = timedelta(seconds=15)
 """The interval at which the value of an otherwise unchanged alert is updated."""
@@ -96,6 +97,9 @@ class AlertWriter:
                 if len(self._new) < max_new or (pk, finding.subject) in self._open_alerts:
                     self._apply_finding(self._rules[pk], finding)
         for (pk, subject), alert in list(self._open_alerts.items()):
+            if alert.subject_kind == "queue" and not alert.queue:  # It is new, or from an earlier release.
+                vhost, queue = queue_of_subject(subject)
+                self._set(alert, vhost=vhost, queue=queue)
             rule = self._rules.get(pk)
             if rule is None or rule.cluster_id not in (None, self._cluster.pk):
                 self._resolve(alert, " The rule no longer applies.")

@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import cached_property
 from itertools import chain, groupby
 from typing import Final
 
@@ -22,13 +21,13 @@ from brokers.features.retention.operations import retention_period
 from brokers.framework.live.charts import Annotation
 from brokers.framework.live.colors import series_colors
 from brokers.framework.operations import MAX_SCANNED_OPERATIONS, requirements_of, visible_operations
+from brokers.framework.permissions.authorization import VIEW_ALERTS, VIEW_EVENTS, VIEW_OPERATIONS
 from brokers.models import Cluster, Event, Operation
 from brokers.templatetags.formatting import STATUS_STYLES
 from brokers.text.formatting import UNKNOWN, duration, number
-from brokers.text.naming import queue_name, split_queue_name
+from brokers.text.naming import queue_name
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.views import filters
-from monitoring.alerts.views.active import VIEW_ALERTS
 from monitoring.models import Alert, AlertChange
 from monitoring.notifications.message import describe_related
 from monitoring.notifications.payload import list_related
@@ -36,7 +35,7 @@ from monitoring.timeseries import store
 from monitoring.timeseries.buckets import choose_bucket_width_s
 from monitoring.timeseries.live import CLUSTER
 from monitoring.timeseries.metric import METRICS, PERCENTILE_METRICS
-from monitoring.timeseries.subject import Subject, queue_of_subject, subject_of_queue
+from monitoring.timeseries.subject import Subject, subject_of_queue
 from monitoring.timeseries.views.events import TimelineEntry, time_of
 from monitoring.timeseries.views.explore import UnitChart, chart_title
 from monitoring.timeseries.views.lines import TONES, SeriesLine, load_series
@@ -113,19 +112,14 @@ class IncidentReport:
                 _("Events and resolved alerts are deleted after {time}."), time=duration(retention_s)
             )
         self._check_gaps()
-        self.tables: list[Table] = []
-        for permission, build_table in (
-            (VIEW_ALERTS, self._alerts),
-            ("brokers.view_operation", self._operations),
-            ("brokers.view_event", self._events),
-        ):
-            # Different roles can grant these permissions, each for other queues.
-            scoped = Cluster.objects.accessible_to(cluster.principal, permission, cluster.slug)
-            self.tables += map(build_table, scoped)
-            if not (scoped and scoped[0].scope.is_whole_cluster and cluster.scope.is_whole_cluster):
-                self._add_limitation(
-                    _("The report contains only the queues and records that its author may see.")
-                )
+        builders = {VIEW_ALERTS: self._alerts, VIEW_OPERATIONS: self._operations, VIEW_EVENTS: self._events}
+        self.tables = [
+            build(cluster) for name, build in builders.items() if cluster.record_scopes[name].patterns
+        ]
+        if not all(map(cluster.can_view_all, builders)):
+            self._add_limitation(
+                _("The report contains only the queues and records that its author may see.")
+            )
         if alert is not None and alert.subject_kind in ("node", "console") and cluster.scope.is_whole_cluster:
             self._load_metrics(Subject(alert.subject_kind, alert.subject), ())
         self.tables.insert(0, self._queues())
@@ -161,8 +155,7 @@ class IncidentReport:
             root = selected.cause_id or selected.pk
             same_subject = Q(subject_kind=selected.subject_kind, subject=selected.subject) & ~Q(subject="")
             alerts = alerts.filter(Q(pk=root) | Q(cause=root) | same_subject)
-        for subject, count in _count_by_subject(alerts.filter(subject_kind="queue")):
-            self._counts["alerts"][queue_of_subject(subject)] = count
+        self._counts["alerts"] = _count_by_queue(alerts)
         # The row of a root cause summarizes its effects.
         alerts = alerts.filter(~Q(cause__in=alerts.values("pk")) | Q(pk=selected.pk if selected else 0))
         # The text of a resolved alert no longer has the diagnosis. The recorded text has, but only in English.
@@ -174,7 +167,7 @@ class IncidentReport:
         rows = []
         for alert in sorted(ranked[:MAX_ROWS], key=time_of):
             text = (get_language() == "en" and alert.fired_text) or describe(alert, as_fired=True)
-            if cluster.scope.is_whole_cluster and (related := list_related(alert)):
+            if cluster.can_view_all(VIEW_ALERTS) and (related := list_related(alert)):
                 text += " " + _("Related alerts: %s.") % describe_related(related)
             self._add_chart_marker(alert, [alert.subject], text, "alert", TONES[alert.severity])
             resolved = format_time(alert.resolved) if alert.resolved else _("still firing")
@@ -189,7 +182,7 @@ class IncidentReport:
         )
         operations = visible_operations(cluster, in_range).select_related("created_by")
         if (
-            not cluster.scope.is_whole_cluster
+            not cluster.can_view_all(VIEW_OPERATIONS)
             and cluster.operations.filter(in_range).count() > MAX_SCANNED_OPERATIONS
         ):
             self._add_limitation(_("Older operations may be missing. Select a shorter time range."))
@@ -216,20 +209,9 @@ class IncidentReport:
         return self._table(_("Operations"), headings, rows, operations.count())
 
     def _events(self, cluster: Cluster) -> Table:
-        events = cluster.events.filter(started__range=(self._since, self._until))
-        if not cluster.scope.is_whole_cluster:
-            names = [
-                name
-                for name, _count in _count_by_subject(events)
-                if all(
-                    cluster.scope.includes(*key)
-                    for key in (*self._queues_named(name), *split_queue_name(name))
-                )
-            ]
-            events = events.filter(subject__in=names)
-        for name, count in _count_by_subject(events.filter(severity=Event.Severity.WARNING)):
-            self._counts["events"][self._queues_named(name)[0]] = count
-        if cluster.scope.is_whole_cluster:
+        events = Event.objects.filter(started__range=(self._since, self._until)).visible_in(cluster)
+        self._counts["events"] = _count_by_queue(events.filter(severity=Event.Severity.WARNING))
+        if cluster.can_view_all(VIEW_EVENTS):
             events = events.root_causes()
         ranked = events.annotate(is_minor=Q(severity=Event.Severity.INFO) & Q(node=""))
         rows = [
@@ -238,19 +220,10 @@ class IncidentReport:
         ]
         return self._table(_("Events"), (_("Time"), _("Severity"), _("Event")), rows, events.count())
 
-    @cached_property
-    def _known_queues(self) -> set[QueueKey]:
-        return set(map(queue_of_subject, store.subjects(self.cluster.pk, "queue")))
-
-    def _queues_named(self, name: str) -> list[QueueKey]:
-        """Return the queues that an event can be about: "a: b" is b in the virtual host a, or a name in "/"."""
-        candidates = [*split_queue_name(name), ("/", name)]
-        return [key for key in candidates if key in self._known_queues] or candidates
-
     def _queues(self) -> Table:
         counters = [self._counts[source] for source in ("alerts", "operations", "events")]
         alert = self.alert
-        selected = {queue_of_subject(alert.subject)} if alert and alert.subject_kind == "queue" else set()
+        selected = {(alert.vhost, alert.queue)} if alert and alert.queue else set()
         queues = sorted(
             (
                 key
@@ -319,8 +292,9 @@ class IncidentReport:
         return series
 
 
-def _count_by_subject(records: QuerySet[Alert] | QuerySet[Event]) -> list[tuple[str, int]]:
-    return list(records.exclude(subject="").order_by().values_list("subject").annotate(Count("pk")))
+def _count_by_queue(records: QuerySet[Alert] | QuerySet[Event]) -> Counter[QueueKey]:
+    rows = records.exclude(queue="").order_by().values_list("vhost", "queue").annotate(Count("pk"))
+    return Counter({(vhost, queue): count for vhost, queue, count in rows})
 
 
 def _label(state: str) -> str:

@@ -6,7 +6,7 @@ import math
 import time
 from dataclasses import replace
 
-from django.http import Http404, HttpRequest
+from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404, render
 from django.utils.timezone import get_current_timezone_name
@@ -15,12 +15,9 @@ from django.utils.translation import gettext as _
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import streaming_download
-from brokers.models import Cluster
 from brokers.text.formatting import duration
 from monitoring.alerts.descriptions import describe
-from monitoring.alerts.views.active import VIEW_ALERTS
 from monitoring.alerts.views.detail import CHART_TIME_AFTER, CHART_TIME_BEFORE
-from monitoring.alerts.views.filters import visible_alerts
 from monitoring.incidents.markdown import markdown_lines
 from monitoring.incidents.report import IncidentReport, format_range, format_time
 from monitoring.models import Alert
@@ -67,6 +64,4 @@ class IncidentReportView(ClusterView):
         return render(request, "incidents/report.html", context)
 
     def _alert(self) -> Alert:
-        for cluster in Cluster.objects.accessible_to(self.request.user, VIEW_ALERTS, self.cluster.slug):
-            return get_object_or_404(visible_alerts(cluster), pk=self.names["pk"])
-        raise Http404("the user may not view alerts")
+        return get_object_or_404(Alert.objects.visible_in(self.cluster), pk=self.names["pk"])

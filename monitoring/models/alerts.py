@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from brokers.domain.types import CONSOLE_VHOST
 from brokers.framework.db.name_fields import EscapedJSONField
-from brokers.models import Cluster
+from brokers.models import Cluster, ScopedQuerySet, SubjectRecord
 from brokers.text.patterns.wildcards import matcher
 
 BACKLOG_METRIC_PREFIXES: Final = (
@@ -109,6 +109,8 @@ class Rule(models.Model):
     )
     changed = models.DateTimeField(auto_now=True)
 
+    objects = ScopedQuerySet.as_manager()
+
     class Meta:
         ordering = ("name",)
 
@@ -140,7 +142,7 @@ class Rule(models.Model):
         return self.window if self.needs_history else 4 * self.window
 
 
-class Alert(models.Model):
+class Alert(SubjectRecord):
     """An occurrence of a rule's condition for one subject. ``changes`` holds its history."""
 
     class State(models.TextChoices):
@@ -203,6 +205,8 @@ class Alert(models.Model):
     clear_since = models.DateTimeField(null=True, help_text="When the condition stopped being true.")
     resolved = models.DateTimeField(null=True)
     changed = models.DateTimeField(auto_now=True, db_index=True)
+
+    objects = ScopedQuerySet.as_manager()
 
     class Meta:
         ordering = ("-started", "-pk")
@@ -271,6 +275,8 @@ class Suppression(models.Model):
     created_by = models.ForeignKey(
         settings.AUTH_USER_MODEL, on_delete=models.SET_NULL, null=True, related_name="+"
     )
+
+    objects = ScopedQuerySet.as_manager()
 
     class Meta:
         abstract = True

@@ -12,6 +12,7 @@ from typing import Any, Final
 from django.conf import settings as django_settings
 from django.utils.translation import gettext as _
 
+from brokers.system.secret_url import SecretUrl
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 SUBPROCESS_TIMEOUT_S: Final = 45.0
@@ -44,7 +45,7 @@ def check(settings: Mapping[str, Any]) -> None:
 
 def display_target(settings: Mapping[str, Any]) -> str:
     """Return only the URL's scheme, because the rest can be secret."""
-    return f"{settings.get('url', '').partition('://')[0]}://…"
+    return str(SecretUrl(settings.get("url", ""), "scheme"))
 
 
 def send(settings: Mapping[str, Any], message: AlertMessage) -> str:

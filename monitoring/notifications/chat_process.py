@@ -20,11 +20,12 @@ import socket
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from django.conf import settings
 
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 
 ALLOWED_SERVICES: Final = frozenset(
     {
@@ -45,7 +46,6 @@ FORBIDDEN_OPTIONS: Final = frozenset(
     }
 )  # fmt: skip
 """Options that read files, hide failures or change how the message is sent."""
-_URL_TOKEN: Final = re.compile(r"[^/?&=@:#,\s]{5,}")
 
 
 class ChatUrlRejected(Exception):
@@ -151,16 +151,11 @@ class _RedactingHandler(logging.Handler):
 
     def __init__(self, url: str) -> None:
         super().__init__()
-        self._url_tokens = sorted(
-            {*_URL_TOKEN.findall(url), *_URL_TOKEN.findall(unquote(url))}, key=len, reverse=True
-        )
+        self._url = SecretUrl(url, "scheme")
         self.lines: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        line = " ".join(record.getMessage().split())
-        for token in self._url_tokens:
-            line = line.replace(token, "…")
-        self.lines.append(line)
+        self.lines.append(" ".join(self._url.redact(record.getMessage()).split()))
 
     @property
     def text(self) -> str:

@@ -8,24 +8,22 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
-import re
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, Final
-from urllib.parse import unquote, urlsplit
 
 from django.utils.translation import gettext as _
 
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 from monitoring.notifications import payload
 from monitoring.notifications.message import AlertMessage, DeliveryError
 
 MIN_SECRET_LENGTH: Final = 16
 SIGNATURE_HEADER: Final = "X-MQConsole-Signature"
 TIMESTAMP_HEADER: Final = "X-MQConsole-Timestamp"
-MIN_REDACTED_LENGTH: Final = 6
 TRANSIENT_STATUS_CODES: Final = (408, 425, 429)
 """Client errors for which a retry can succeed."""
 
@@ -42,8 +40,7 @@ def check(settings: Mapping[str, Any]) -> None:
 
 def display_target(settings: Mapping[str, Any]) -> str:
     """Return the URL without its path, which often contains a secret."""
-    parts = urlsplit(settings.get("url", ""))
-    return f"{parts.scheme}://{parts.hostname}{f':{parts.port}' if parts.port else ''}/…"
+    return str(SecretUrl(settings.get("url", "")))
 
 
 def encode_body(message: AlertMessage) -> bytes:
@@ -66,6 +63,7 @@ def sign(secret: str, timestamp: str, body: bytes) -> str:
 
 def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
     """Post ``message`` and return the HTTP status code as text. Raises ``DeliveryError``."""
+    url = SecretUrl(settings["url"])
     body, timestamp = encode_body(message), str(int(time.time()))
     headers = {
         "Content-Type": "application/json; charset=utf-8",
@@ -75,29 +73,19 @@ def send(settings: Mapping[str, Any], message: AlertMessage) -> str:
         SIGNATURE_HEADER: f"v1={sign(settings['secret'], timestamp, body)}",
     }
     try:
-        response = safe_http.request("POST", settings["url"], body, headers)
+        response = safe_http.request("POST", url.reveal(), body, headers)
     except safe_http.AddressRefused as error:
         raise DeliveryError(str(error), is_permanent=True) from error
     except safe_http.RequestFailed as error:
         raise DeliveryError(str(error)) from error
     if 200 <= response.status < 300:
         return str(response.status)
-    text = redact(response.body.decode("utf-8", "replace"), settings["url"])[:200]
+    text = url.redact(response.body.decode("utf-8", "replace"))[:200]  # Error pages repeat the path.
     raise DeliveryError(
         f"{response.status} {' '.join(text.split())}".strip(),
         retry_after=_retry_after(response.headers),
         is_permanent=response.status < 500 and response.status not in TRANSIENT_STATUS_CODES,
     )
-
-
-def redact(text: str, url: str) -> str:
-    """Mask the parts of ``url`` that can be secrets. Error pages echo them, and every observer sees the error."""
-    parts = urlsplit(url)
-    tokens = re.split(r"[/&=]", f"{parts.path}/{parts.query}")
-    for token in sorted(tokens, key=len, reverse=True):
-        if len(token) >= MIN_REDACTED_LENGTH:
-            text = text.replace(token, "***").replace(unquote(token), "***")
-    return text
 
 
 def _retry_after(headers: Mapping[str, str]) -> float:

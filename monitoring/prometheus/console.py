@@ -12,6 +12,7 @@ from prometheus_client import ProcessCollector
 from brokers.adapters import VERSION
 from brokers.embedded.http_api.prometheus.exposition import CONSOLE_PREFIX, COUNTER, Exposition
 from brokers.embedded.http_api.prometheus.site import SITE_METRICS
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.models import Cluster, Operation
 from monitoring import heartbeats
 from monitoring.models.alerts import Alert, Severity
@@ -117,15 +118,14 @@ def _add_operations(exposition: Exposition, clusters: Collection[Cluster]) -> No
 
 
 def _add_alerts(exposition: Exposition, clusters: Collection[Cluster]) -> None:
-    rows = Alert.objects.filter(cluster__in=clusters, resolved__isnull=True)
-    counts = _count_by(rows, "cluster", "severity", "state")
-    for cluster in clusters:
+    for cluster in (cluster for cluster in clusters if cluster.can_view_all(VIEW_ALERTS)):
+        counts = _count_by(Alert.objects.visible_in(cluster).filter(resolved=None), "severity", "state")
         for severity in Severity.values:
             for state in Alert.OPEN:
                 exposition.add_sample(
                     f"{CONSOLE_PREFIX}alerts",
                     "Unresolved alerts",
-                    counts.get((cluster.pk, severity, state), 0),
+                    counts.get((severity, state), 0),
                     {"cluster": cluster.slug, "severity": severity, "state": str(state)},
                 )
 

@@ -21,6 +21,7 @@ from brokers.framework.live.page import Page
 from brokers.framework.live.problems import Problem, find_problems
 from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.models import Cluster
 from monitoring.alerts.descriptions import describe
 from monitoring.alerts.evaluation import is_overdue
@@ -183,6 +184,8 @@ def health_summary(context: template.Context, cluster: Cluster, state: State) ->
     worst = next(
         (severity for severity in (Severity.CRITICAL, Severity.WARNING) if severity in severities), ""
     )
+    if not cluster.can_view_all(VIEW_ALERTS):
+        groups = stored_groups  # The severity remains, because the user can see the live state.
     problems = [*find_problems(state), *_evaluation_problems()]
     return HealthSummary(
         groups[:MAX_OVERVIEW_ALERTS],

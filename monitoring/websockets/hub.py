@@ -23,6 +23,7 @@ from brokers.framework.live.locale import Locale
 from brokers.framework.live.page import Page, Renderer
 from brokers.framework.live.state import Delta
 from brokers.framework.live.watcher import get_watcher
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import Event, Masking, Operation
 from monitoring.models import Alert, Delivery, Notification
@@ -54,8 +55,8 @@ class Subscription:
     """The socket is new or has missed updates, so its next message must be the full page."""
 
 
-ViewKey = tuple[int, str, Locale, Scope, Scope, Scope, Scope, Masking]
-"""The cluster ID, URL, locale, scopes (view, read, export) and masking. Equal keys share a view."""
+ViewKey = tuple[int, str, Locale, Scope, Scope, Scope, tuple[Scope, ...], Masking, int | None]
+"""The cluster ID, URL, locale, scopes (view, read, export, records), masking and user. Equal keys share a view."""
 
 
 @dataclass(eq=False, slots=True)
@@ -111,8 +112,9 @@ class Hub:
             cluster.scope,
             cluster.read_scope,
             cluster.export_scope,
-            cluster.operation_scope,
+            tuple(cluster.record_scopes.values()),
             cluster.masking,
+            principal.user.pk if principal and page.permission == MANAGE else None,  # It spans clusters.
         )
         with self._lock:
             view = self._views.get(key)

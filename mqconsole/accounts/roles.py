@@ -16,7 +16,14 @@ from django.apps import AppConfig
 from django.apps import apps as installed
 from django.db.models import Q, QuerySet
 
-from brokers.framework.permissions.authorization import EXPORT, OPERATE, READ, UNMASK, VIEW
+from brokers.framework.permissions.authorization import (
+    EXPORT,
+    OPERATE,
+    READ,
+    RECORD_PERMISSIONS,
+    UNMASK,
+    VIEW,
+)
 
 if TYPE_CHECKING:
     from django.contrib.auth.models import Permission
@@ -28,16 +35,7 @@ ADMIN: Final = "admin"
 BUILTIN_ROLES: Final = (OBSERVER, VIEWER, OPERATOR, ADMIN)
 """Each role includes the permissions of the ones before it."""
 
-_VIEW_PERMISSIONS: Final = (
-    VIEW,
-    "brokers.view_operation",
-    "brokers.view_event",
-    "monitoring.view_alert",
-    "monitoring.view_alertchange",
-    "monitoring.view_rule",
-    "monitoring.view_silence",
-    "monitoring.view_maintenancewindow",
-)
+_VIEW_PERMISSIONS: Final = (VIEW, *RECORD_PERMISSIONS)
 HANDLE_ALERTS: Final = "monitoring.handle_alert"
 """Required to acknowledge or silence an alert."""
 SCOPABLE_PERMISSIONS: Final = (*_VIEW_PERMISSIONS, READ, UNMASK, EXPORT, OPERATE, HANDLE_ALERTS)

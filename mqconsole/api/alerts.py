@@ -7,16 +7,16 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Annotated, Final, Literal
 
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.http import Http404
 from django.utils import timezone
 from ninja import Query, Router, Status
 from pydantic import AwareDatetime, BaseModel, Field, field_validator
 
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.models import Cluster
 from monitoring.alerts import actions
 from monitoring.alerts.actions import MAX_SUPPRESSION_DURATION
-from monitoring.alerts.views.filters import visible_alerts
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Rule, Silence
 from monitoring.models.alerts import Severity, SubjectKind
@@ -38,9 +38,9 @@ from mqconsole.api.views import DiagnosisDetail
 MAX_TEXT_LENGTH: Final = 300
 MAX_LABELS: Final = 10
 MAX_RULE_SLUG_LENGTH: Final = 50
-READ_ALERTS: Final = BearerToken(ApiToken.Scope.READ, per_queue=True)
+READ_ALERTS: Final = BearerToken(ApiToken.Scope.READ, permission=VIEW_ALERTS, per_queue=True)
 MANAGE_ALERTS: Final = BearerToken(ApiToken.Scope.OPERATE, permission=HANDLE_ALERTS, per_queue=True)
-READ_SILENCES: Final = BearerToken(ApiToken.Scope.READ)
+READ_SILENCES: Final = BearerToken(ApiToken.Scope.READ, permission="monitoring.view_silence")
 MANAGE_SILENCES: Final = BearerToken(ApiToken.Scope.OPERATE, permission=HANDLE_ALERTS)
 
 router: Final = Router(tags=["Alerts"])
@@ -205,7 +205,8 @@ def unacknowledge_alert(request: ApiRequest, cluster: str, pk: int) -> AlertSumm
 def list_silences(request: ApiRequest, cluster: str) -> SilenceList:
     """List the silences that have not ended, including those that apply to all clusters."""
     silences = (
-        Silence.objects.filter(Q(cluster=None) | Q(cluster=request.auth.cluster), ends__gt=timezone.now())
+        Silence.objects.visible_in(request.auth.cluster)
+        .filter(ends__gt=timezone.now())
         .select_related("rule", "cluster", "created_by")
         .order_by("-pk")
     )
@@ -215,7 +216,7 @@ def list_silences(request: ApiRequest, cluster: str) -> SilenceList:
 @router.post("/clusters/{slug:cluster}/silences", auth=MANAGE_SILENCES, response={201: SilenceDetail})
 def create_silence(request: ApiRequest, cluster: str, body: SilenceRequest) -> Status[SilenceDetail]:
     """Suppress the notifications of matching alerts until the silence ends. Requires the `operate` scope."""
-    rule = Rule.objects.filter(slug=body.rule).first() if body.rule else None
+    rule = Rule.objects.visible_in(request.auth.cluster).filter(slug=body.rule).first() if body.rule else None
     if body.rule and rule is None:
         raise ApiError(422, "validation-error", f"rule: Alert rule {body.rule!r:.60} does not exist.")
     try:
@@ -240,7 +241,7 @@ def end_silence(request: ApiRequest, cluster: str, pk: int) -> SilenceEnded:
 
     A silence that applies to all clusters can be ended only in the console.
     """
-    silence = Silence.objects.filter(cluster=request.auth.cluster, pk=pk).first()
+    silence = Silence.objects.visible_in(request.auth.cluster).exclude(cluster=None).filter(pk=pk).first()
     if silence is None:
         raise Http404(f"Silence {pk} does not exist in this cluster.")
     with _conflict_on_value_error():
@@ -257,7 +258,7 @@ def _conflict_on_value_error() -> Iterator[None]:
 
 
 def _visible_alerts(cluster: Cluster) -> QuerySet[Alert]:
-    return visible_alerts(cluster).select_related("rule", "acknowledged_by")
+    return Alert.objects.visible_in(cluster).select_related("rule", "acknowledged_by")
 
 
 def _get_alert_or_404(cluster: Cluster, pk: int) -> Alert:

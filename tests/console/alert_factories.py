@@ -10,6 +10,7 @@ from django.utils import timezone
 from brokers.models import Cluster
 from monitoring.alerts import builtin
 from monitoring.models import Alert, AlertChange, Rule
+from monitoring.timeseries.subject import queue_of_subject
 
 
 def get_builtin_rule(slug: str) -> Rule:
@@ -42,6 +43,8 @@ def create_alert(cluster: Cluster, slug: str, subject: str, kind: str, text: str
         "value": 0.0,
         **fields,
     }
+    if kind == "queue":
+        values["vhost"], values["queue"] = queue_of_subject(subject)
     new_alert = Alert.objects.create(
         rule=alert_rule, cluster=cluster, subject_kind=kind, subject=subject, text=text, **values
     )

@@ -14,7 +14,7 @@ from brokers.embedded.engine.core.queue.arguments import QUEUE_TYPES
 from brokers.embedded.engine.node.resource_limits import MEMORY_HIGH_WATERMARK, ResourceLimits
 from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.system.environment import VARIABLES, ConfigError, Environment, env
-from brokers.system.environment.variable import MailServer
+from brokers.system.secret_url import SecretUrl
 from mqconsole import paths, reference
 
 SOURCES: Final = [
@@ -51,9 +51,9 @@ def read(name: str, text: str) -> object:
         ("MQ_METRICS_ALLOWED", "", ()),
         ("MQ_ZONE", "", ""),
         ("MQ_SMTP_URL", "", None),
-        ("MQ_SMTP_URL", "smtp://me%40x:p%3Ass@mail", MailServer("smtp", "mail", 587, "me@x", "p:ss")),
-        ("MQ_SMTP_URL", "smtps://mail:4650", MailServer("smtps", "mail", 4650)),
-        ("MQ_SMTP_URL", "smtp+plain://127.0.0.1", MailServer("smtp+plain", "127.0.0.1", 25)),
+        ("MQ_SMTP_URL", "smtp://me%40x:p%3Ass@mail", SecretUrl("smtp://me%40x:p%3Ass@mail")),
+        ("MQ_SMTP_URL", "smtps://mail:4650", SecretUrl("smtps://mail:4650")),
+        ("MQ_SMTP_URL", "smtp+plain://127.0.0.1", SecretUrl("smtp+plain://127.0.0.1")),
     ],
 )
 def test_value_is_parsed(name: str, text: str, value: object) -> None:

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from brokers.adapters.rabbitmq.commands import Commands
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 
 
 class InvalidSettings(ValueError):
@@ -68,19 +69,20 @@ def _string(options: Mapping[str, Any], name: str) -> str:
 
 def _validate_url(text: str, schemes: Collection[str]) -> str:
     """Check that ``text`` is a URL with one of ``schemes``, and return it without a trailing slash."""
+    url = SecretUrl(text, "path")
     try:
         parts = urlsplit(text)
         host, _port = parts.hostname, parts.port
-    except ValueError as error:
-        raise InvalidSettings(f"invalid URL: {error}") from error
+    except ValueError:  # Its text can quote a password.
+        raise InvalidSettings(f"invalid URL: {url}") from None
     if parts.username is not None or parts.password is not None:
         # Do not quote the URL, because it contains a password.
         raise InvalidSettings("a URL must not contain a username or password; enter them in their own fields")
     if parts.scheme not in schemes or not host:
         prefixes = " or ".join(f"{scheme}://" for scheme in schemes)
-        raise InvalidSettings(f"{text!r:.200} must start with {prefixes} and include a host")
+        raise InvalidSettings(f"{url!r:.200} must start with {prefixes} and include a host")
     if parts.query or parts.fragment:
         raise InvalidSettings(
-            f"{text!r:.200} must not have a query string or fragment; remove everything from ? or #"
+            f"{url!r:.200} must not have a query string or fragment; remove everything from ? or #"
         )
     return text.rstrip("/")

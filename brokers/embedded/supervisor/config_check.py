@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import (
@@ -28,9 +26,6 @@ from brokers.embedded.engine.rabbitmq_conf.supported import RULES
 from brokers.embedded.http_api.server.settings import Settings
 from brokers.embedded.supervisor.formation import forms_from_peers
 from brokers.system.environment import VARIABLES, env
-
-MASK: Final = "********"
-_URL_SCHEME: Final = re.compile(r"[\w+.-]+://")
 
 
 def check_configuration(home: Path, write: Callable[[str], None]) -> bool:
@@ -71,24 +66,11 @@ def _describe_settings(
     configurable = {rule.variable for rule in RULES}
     for name, variable in VARIABLES.items():
         if name != rabbitmq_conf.APPLIED and (value := env.text(name)):
-            # A URL that is not declared as a secret, such as MQ_BACKUPS, can still contain a password or a token.
-            yield name, MASK if variable.is_secret else _mask_url(value), sources.get(name, "environment")
+            yield name, variable.display(value), sources.get(name, "environment")
         elif name == "MQ_AMQP_PORT" and (port := _stored_amqp_port(home)):
             yield name, str(port), str(ClusterConfig.path(home))
         elif name in configurable and variable.default_text:
             yield name, variable.default_text, "default"
-
-
-def _mask_url(value: str) -> str:
-    """Mask the user, password and query of a URL, even if it lacks its scheme. Each of them can be a token."""
-    if not ("://" in value or {":", "@"} <= set(value) or "?" in value):
-        return value
-    scheme = match[0] if (match := _URL_SCHEME.match(value)) else ""
-    credentials, _, location = value.removeprefix(scheme).rpartition("@")
-    if "?" in credentials:  # Either the password contains a "?", or the query contains an "@".
-        return scheme + MASK
-    address, _, query = location.partition("?")
-    return scheme + (credentials and f"{MASK}@") + address + (query and f"?{MASK}")
 
 
 def _stored_amqp_port(home: Path) -> int | None:
@@ -115,10 +97,7 @@ def _check_variables(home: Path, warn: Callable[[str], None]) -> Iterator[str]:
         try:
             check()
         except ConfigError as error:
-            message = str(error)
-            for value in filter(None, map(env.text, VARIABLES)):
-                message = message.replace(repr(value), repr(_mask_url(value)))
-            yield message
+            yield str(error)
 
 
 def _check_credentials(home: Path, warn: Callable[[str], None]) -> None:

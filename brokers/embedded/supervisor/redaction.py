@@ -12,7 +12,7 @@ from brokers.embedded.engine.control.log_rows import LogEntry
 from brokers.embedded.engine.json_log import format_timestamp
 from brokers.embedded.engine.log_files import SUPERVISOR_LOGGER
 from brokers.embedded.engine.safe_log import escape
-from brokers.embedded.supervisor.config_check import MASK
+from brokers.system.secret_url import MASK, redact_urls
 
 OWN_LOGGERS: Final = frozenset({"brokers", "monitoring", "mqconsole", "__main__", SUPERVISOR_LOGGER})
 """The loggers whose text is included. Libraries log whole messages (Celery) and password links (Django)."""
@@ -30,9 +30,6 @@ _UNSAFE_REST: Final = re.compile(
 _QUOTED: Final = re.compile(
     r"""(?P<resource>\b(?:[Qq]ueue|exchange|vhost|responded to) )?(?<!\w)b?(['"])(?:\\.?|(?!\2)[^\\])*(?:\2|$)"""
 )
-_URL: Final = re.compile(
-    r"://(?:\S{0,512}@)?(?P<host>\[[\w:]+\]|[\w.-]*)(?P<port>:\d+\b)?(?P<rest>[^\s'\"]*)"
-)
 _LONG_WORD: Final = re.compile(r"[\w+=-]{24,}")
 _IDENTIFIER: Final = re.compile(r"[a-z_-]+(=\d*)?|[A-Z_]+")
 _TRACEBACK_PART: Final = re.compile(
@@ -49,11 +46,11 @@ def redact(line: str, secrets: Collection[str]) -> str:
     for secret in sorted(secrets, key=len, reverse=True):
         boundary = r"\b" if len(secret) < MIN_DISTINCT_CHARS and secret.isalnum() else ""
         line = re.sub(boundary + re.escape(secret) + boundary, MASK, line)
+    line = redact_urls(line)
     line = _QUOTED.sub(
         lambda match: match[0] if match["resource"] or match[0] in _SYSTEM_ERRORS else f"'{MASK}'", line
     )
     line = _UNSAFE_REST.sub(" [omitted]", escape(line))
-    line = _URL.sub(lambda url: f"://{url['host']}{url['port'] or ''}{url['rest'] and '/' + MASK}", line)
     return _LONG_WORD.sub(lambda word: word[0] if _IDENTIFIER.fullmatch(word[0]) else MASK, line)
 
 

@@ -13,8 +13,8 @@ from django.utils.translation import gettext_lazy
 from brokers import adapters
 from brokers.adapters.rabbitmq import endpoints
 from brokers.adapters.rabbitmq.commands import Commands
-from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.models import Cluster
+from brokers.system.secret_url import SecretUrl
 
 MAX_URLS_LENGTH: Final = 4000
 
@@ -31,7 +31,7 @@ class AddressesField(forms.CharField):
     """URLs, one per line. A password that was entered in a URL by mistake is masked when redisplayed."""
 
     def prepare_value(self, value: Any) -> Any:
-        return mask_secrets(value)
+        return value and "\n".join(str(SecretUrl(line, "path")) for line in value.splitlines())
 
 
 class ClusterForm(forms.ModelForm):

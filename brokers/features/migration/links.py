@@ -295,7 +295,7 @@ class _LinkTransfer:
             client = (
                 cluster.connector(vhost=vhost)()
                 if uri.is_local
-                else connect(urls, uri.user, uri.password, vhost)
+                else connect(urls, uri.user, uri.reveal_password(), vhost)
             )
             with closing(client):
                 return sum(

@@ -19,6 +19,7 @@ from brokers.domain.types import Node
 from brokers.features.readiness.facts import Place
 from brokers.system.environment import env
 from brokers.system.hardware import device_number, disk_name, machine_boot_id
+from brokers.system.secret_url import SecretUrl
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -73,8 +74,12 @@ class Locator:
             return self.locate_path(Path(path).expanduser(), declared)
         if protocol == "memory":
             return self.console
-        endpoint = env.MQ_BACKUP_S3_ENDPOINT if url.startswith(remote.SCHEMES) else f"//{path}"
-        return self.locate_hosts([urlsplit(endpoint or "").hostname or ""], declared)
+        endpoint = (
+            str(env.MQ_BACKUP_S3_ENDPOINT)
+            if url.startswith(remote.SCHEMES)
+            else str(SecretUrl(f"{protocol}://{path}"))
+        )
+        return self.locate_hosts([urlsplit(endpoint).hostname or ""], declared)
 
     def locate_site(self, site: OtherSite) -> Place:
         hosts = (address.rpartition(":")[0] for address in site.addresses)

@@ -22,6 +22,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from django.conf import settings
 from django.db import models
 
+from brokers.domain.definition_items import mask_passwords
+from brokers.system.secret_url import MASK, redact_urls
+
 if TYPE_CHECKING:
     _JSONText = models.TextField[Any, Any]
 else:
@@ -29,13 +32,10 @@ else:
 
 PREFIX: Final = "sealed:1:"
 NONCE_BYTES: Final = 12
-MASK: Final = "********"
-"""Displayed in place of a secret."""
 
 _SECRET_NAME: Final = re.compile(
-    r"pass|secret|token|credential|private|api_?key|^key$|authorization", re.IGNORECASE
+    r"pass|secret|token|credential|private|api_?key|^key$|^url$|authorization", re.IGNORECASE
 )
-_USER_INFO: Final = re.compile(r"(?<=://)([^/@\s:]*):([^/@\s]*)(?=@)")
 
 
 class DecryptionError(Exception):
@@ -128,5 +128,5 @@ def mask_secrets(value: Any, name: str = "") -> Any:
     if _SECRET_NAME.search(name) and value not in ("", None, True, False):
         return MASK
     if isinstance(value, str):
-        return _USER_INFO.sub(lambda match: f"{match[1]}:{MASK}", value)
+        return mask_passwords(value) if name.endswith("uri") else redact_urls(value, "path")
     return value

@@ -32,7 +32,6 @@ from brokers.framework.live.query_cache import CachedResult, query_cache
 from brokers.framework.live.state import Delta, State
 from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
-from brokers.text.naming import queue_name, split_queue_name
 
 T = TypeVar("T")
 Context = Mapping[str, Any]
@@ -274,14 +273,8 @@ class RecentActivity:
     @cached_property
     def events(self) -> list[models.Event]:
         """The most recent events, newest first."""
-        events = self._cluster.events
-        if self._queue is None:
-            return list(events.root_causes()[:MAX_FEED_ITEMS])
-        subject = queue_name(*self._queue)
-        # The queue "a: b" in "/" has the subject of the queue b in the virtual host a.
-        if not all(self._cluster.scope.includes(*key) for key in split_queue_name(subject)):
-            return []
-        return list(events.filter(subject=subject)[:MAX_FEED_ITEMS])
+        events = models.Event.objects.visible_in(self._cluster)
+        return list((events.about(self._queue) if self._queue else events.root_causes())[:MAX_FEED_ITEMS])
 
     @property
     def timeline(self) -> list[models.Operation | models.Event]:

@@ -29,6 +29,7 @@ from brokers.framework.operations.bulk import BackgroundBulkOperation, BulkOpera
 from brokers.framework.permissions.authorization import (
     CLUSTER,
     SELECTED_QUEUES,
+    VIEW_OPERATIONS,
     Access,
     Requirement,
     Resource,
@@ -60,10 +61,10 @@ def visible_operations(cluster: Cluster, *conditions: Q) -> QuerySet[Operation]:
     All their queues must be in the scope of both the page's permission and the permission to view operations.
     """
     operations = cluster.operations.filter(*conditions)
-    scopes = {cluster.scope, cluster.operation_scope}
+    scopes = {cluster.scope, cluster.record_scopes[VIEW_OPERATIONS]}
     if all(scope.is_whole_cluster for scope in scopes):
         return operations
-    if not cluster.operation_scope.patterns:
+    if not all(scope.patterns for scope in scopes):
         return operations.none()
     on_queues = [name for name, kind in OPERATION_TYPES.items() if SELECTED_QUEUES in kind.access.writes]
     newest = operations.filter(kind__in=on_queues).only("cluster", "kind", "params")[:MAX_SCANNED_OPERATIONS]

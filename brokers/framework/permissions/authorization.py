@@ -22,6 +22,18 @@ VIEW: Final = "brokers.view_cluster"
 """The permission to see queues, topology and metrics, but no message contents."""
 VIEW_OPERATIONS: Final = "brokers.view_operation"
 """The permission to see operations, with their authors and reasons."""
+VIEW_EVENTS: Final = "brokers.view_event"
+VIEW_ALERTS: Final = "monitoring.view_alert"
+RECORD_PERMISSIONS: Final = (
+    VIEW_OPERATIONS,
+    VIEW_EVENTS,
+    VIEW_ALERTS,
+    "monitoring.view_alertchange",
+    "monitoring.view_rule",
+    "monitoring.view_silence",
+    "monitoring.view_maintenancewindow",
+)
+"""The permissions to see the console's records of a cluster, which ``ScopedQuerySet`` checks."""
 READ: Final = "brokers.read_messages"
 """The permission to see message bodies, properties and headers, or to copy them to another place."""
 UNMASK: Final = "brokers.unmask_messages"

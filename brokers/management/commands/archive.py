@@ -46,7 +46,6 @@ class Command(ClusterCommand):
         enable = subcommands.add("on", "enable continuous archiving")
         enable.add_argument(
             "--store",
-            type=store_location,
             default="",
             metavar="URL",
             help="directory or URL of the archive (default: MQ_BACKUPS)",
@@ -81,7 +80,7 @@ class Command(ClusterCommand):
         match options["action"]:
             case "on":
                 params = parameters_from_options(SetArchive(), options, enabled=True).replace(
-                    store=options["store"],
+                    store=store_location(options["store"]),
                     name=options["name"],
                     encrypted=False if options["no_encryption"] else None,
                 )

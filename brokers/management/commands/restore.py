@@ -77,7 +77,7 @@ class Command(ClusterCommand):
             if not is_url:
                 store = Archive.objects.filter(name=archive).values_list("store", flat=True).first() or ""
             source = {
-                "store": store_location(store),
+                "store": store_location(store) if is_url else store,
                 "archive": archive,
                 "at": options["at"],
                 "queues": queues,

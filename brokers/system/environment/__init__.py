@@ -23,6 +23,7 @@ from brokers.system.environment.variable import (
 )
 from brokers.system.environment.variable import VARIABLES as VARIABLES
 from brokers.system.environment.variable import ConfigError as ConfigError
+from brokers.system.secret_url import SecretUrl
 
 MAX_NODES: Final = 9
 """Maximum number of nodes. More would slow down every commit, and add no fault tolerance on one machine."""
@@ -52,14 +53,18 @@ _TRACE_URL: Final = types.matching(
 )
 
 
+def _auth_url(path: str) -> SecretUrl:
+    return SecretUrl(f"http://localhost:8000/auth/{path}", "path")
+
+
 class Data(Section):
     MQ_HOME = Variable(PATH, "", "depends on the installation")
     """[Directory](install.md#data-directory) for broker data, database, secrets and logs"""
-    DATABASE_URL = Variable(EXACT_TEXT, "", "SQLite in MQ_HOME", is_secret=True)
+    DATABASE_URL = Variable(types.SECRET_URL, SecretUrl(), "SQLite in MQ_HOME", is_secret=True)
     """The console's database. Use PostgreSQL in production."""
     DATABASE_PASSWORD = Variable(EXACT_TEXT, "", is_secret=True)
     """Password of the PostgreSQL user, if `DATABASE_URL` has none. It needs no percent-encoding."""
-    REDIS_URL = Variable(TEXT, "", is_secret=True)
+    REDIS_URL = Variable(types.SECRET_URL, SecretUrl(), is_secret=True)
     """Channel layer and cache, required for more than one web process"""
     MQ_ADMIN_PASSWORD = Variable(EXACT_TEXT, "", "generated once", is_secret=True)
     """Initial password of the console user `admin`. With `MQ_BROKER_SIGN_IN`, that user requires it."""
@@ -319,12 +324,10 @@ class OAuth(Section):
 class Backends(Section):
     MQ_AUTH_BACKENDS = Variable(items(_AUTH_BACKEND), (), "internal, and oauth2 if it has an issuer")
     """Backends to try, in order. In a pair, the first authenticates and the second authorizes."""
-    MQ_AUTH_HTTP_USER_PATH = Variable(types.HTTP_URL, "http://localhost:8000/auth/user", is_secret=True)
-    MQ_AUTH_HTTP_VHOST_PATH = Variable(types.HTTP_URL, "http://localhost:8000/auth/vhost", is_secret=True)
-    MQ_AUTH_HTTP_RESOURCE_PATH = Variable(
-        types.HTTP_URL, "http://localhost:8000/auth/resource", is_secret=True
-    )
-    MQ_AUTH_HTTP_TOPIC_PATH = Variable(types.HTTP_URL, "http://localhost:8000/auth/topic", is_secret=True)
+    MQ_AUTH_HTTP_USER_PATH = Variable(types.HTTP_URL, _auth_url("user"), is_secret=True)
+    MQ_AUTH_HTTP_VHOST_PATH = Variable(types.HTTP_URL, _auth_url("vhost"), is_secret=True)
+    MQ_AUTH_HTTP_RESOURCE_PATH = Variable(types.HTTP_URL, _auth_url("resource"), is_secret=True)
+    MQ_AUTH_HTTP_TOPIC_PATH = Variable(types.HTTP_URL, _auth_url("topic"), is_secret=True)
     """URLs of the HTTP backend. They may contain credentials for basic authentication."""
     MQ_AUTH_HTTP_METHOD = Variable(choice("get", "post"), "get")
     """With `get`, passwords are part of the URL, which the backend may log."""
@@ -364,7 +367,7 @@ class Console(Section):
     """Password of RabbitMQ's user for [`mqconsole adopt`](replace-rabbitmq.md)"""
     MQ_STATIC_ROOT = Variable(PATH, None)
     """Target directory of `mqconsole collectstatic`"""
-    MQ_CELERY_BROKER = Variable(TEXT, None, "the embedded cluster", is_secret=True)
+    MQ_CELERY_BROKER = Variable(types.SECRET_URL, SecretUrl(), "the embedded cluster", is_secret=True)
     """Broker URL for background tasks. Use a [dedicated vhost](access.md#the-reserved-virtual-host-amqconsole)."""
     MQ_DEBUG = Variable(BOOLEAN, False, is_internal=True)
     """Django's debug mode. Never enable it in production."""
@@ -410,7 +413,7 @@ class Backups(Section):
     """Directory for backups, or a URL such as `s3://bucket/folder`"""
     MQ_BACKUP_KEY = Variable(EXACT_TEXT, "", is_secret=True)
     """Encrypts and signs backups. Store a copy elsewhere: restoring requires it."""
-    MQ_BACKUP_S3_ENDPOINT = Variable(TEXT, None, "Amazon S3")
+    MQ_BACKUP_S3_ENDPOINT = Variable(types.SECRET_URL, SecretUrl(), "Amazon S3")
     """Endpoint of an S3-compatible store"""
     MQ_BACKUP_S3_PATH_STYLE = Variable(BOOLEAN, False)
     """Uses path-style bucket URLs"""
@@ -425,9 +428,9 @@ class Backups(Section):
 class Alerts(Section):
     MQ_CHECK_PERIOD = Variable(integer(1, 3600), 5, is_internal=True)
     """Initial interval between rule evaluations in seconds"""
-    MQ_HEARTBEAT_URL = Variable(TEXT, "", is_secret=True)
+    MQ_HEARTBEAT_URL = Variable(types.SECRET_URL, SecretUrl(), is_secret=True)
     """URL of a dead man's switch, requested every minute while alerting works"""
-    MQ_SMTP_URL = Variable(types.MAIL_SERVER, None, is_secret=True)
+    MQ_SMTP_URL = Variable(types.MAIL_SERVER, SecretUrl(), is_secret=True)
     """Mail server, such as `smtp://user:password@mail.example.com:587`. `smtp://` requires STARTTLS."""
     MQ_EMAIL_FROM = Variable(TEXT, "", "mqconsole@ and the first allowed host")
     """Sender of emails"""

@@ -8,7 +8,9 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from math import inf
 from typing import Any, Final, Generic, NamedTuple, TypeVar
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
+
+from brokers.system.secret_url import MASK, SecretUrl
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -18,7 +20,8 @@ VARIABLES: Final[dict[str, Variable[Any, Any]]] = {}
 
 _BOOLEANS: Final = {"yes": True, "true": True, "on": True, "1": True}
 _BOOLEANS.update({"no": False, "false": False, "off": False, "0": False})
-_SMTP_PORTS: Final = {"smtp": 587, "smtps": 465, "smtp+plain": 25}
+SMTP_PORTS: Final = {"smtp": 587, "smtps": 465, "smtp+plain": 25}
+"""The scheme ``smtp`` requires STARTTLS, ``smtps`` uses implicit TLS, and ``smtp+plain`` is unencrypted."""
 
 
 class ConfigError(Exception):
@@ -82,10 +85,16 @@ class Variable(Generic[T, D]):
         try:
             return self.kind.parse(raw if self.kind.is_verbatim else raw.strip())
         except (KeyError, ValueError):
-            shown = (
-                "invalid" if self.is_secret else repr(raw)
-            )  # The cause is dropped, because it may quote it.
+            # The cause is dropped, because it may quote a secret.
+            shown = "invalid" if self.is_secret else repr(self.display(raw))
             raise section.error(f"{self.name} is {shown}; set it to {self.kind.accepted}") from None
+
+    def display(self, raw: str) -> str:
+        """Return a value without its secrets. Any URL can contain one, even if it lacks its scheme."""
+        is_url = self.name.endswith(("_URL", "_ENDPOINT", "_ISSUER", "_BACKUPS")) or re.search(
+            "://|:.*@", raw
+        )
+        return MASK if self.is_secret else str(SecretUrl(raw, "path")) if is_url else raw
 
     @property
     def default_text(self) -> str:
@@ -146,27 +155,9 @@ def is_secure_url(url: str) -> bool:
     return parts.scheme == "https"
 
 
-class MailServer(NamedTuple):
-    """The address and credentials of an SMTP server.
-
-    The scheme ``smtp`` requires STARTTLS, ``smtps`` uses implicit TLS, and ``smtp+plain`` is unencrypted.
-    """
-
-    scheme: str = ""
-    host: str = ""
-    port: int = 25
-    user: str = ""
-    password: str = ""
-
-    def __repr__(self) -> str:
-        return f"<MailServer {self.scheme}://{self.host}:{self.port}>"
-
-
-def _parse_mail_server(text: str) -> MailServer:
+def _parse_mail_url(text: str) -> SecretUrl:
     url = urlsplit(text)
-    host, default_port = _require(url.hostname or "", url.hostname), _SMTP_PORTS[url.scheme]
-    user, password = unquote(url.username or ""), unquote(url.password or "")
-    return MailServer(url.scheme, host, url.port or default_port, user, password)
+    return _require(SecretUrl(text), url.scheme in SMTP_PORTS and url.hostname and url.port != 0)
 
 
 def _parse_console_url(text: str) -> tuple[str, int] | str:
@@ -179,9 +170,11 @@ def _parse_console_url(text: str) -> tuple[str, int] | str:
     return _require((host, url.port or 80), url.scheme == "http" and host and has_only_address)
 
 
-def _parse_http_url(text: str) -> str:
+def _parse_http_url(text: str) -> SecretUrl:
     url = urlsplit(text)
-    return _require(text, re.fullmatch(r"https?://[!-~]+", text) and url.hostname and url.port != 0)
+    return _require(
+        SecretUrl(text), re.fullmatch(r"https?://[!-~]+", text) and url.hostname and url.port != 0
+    )
 
 
 def _parse_amqp_address(text: str) -> tuple[IPv4Address | IPv6Address, bool]:
@@ -233,8 +226,9 @@ NETWORK: Final = ValueType(
 SECURE_URL: Final = ValueType(
     "an HTTPS URL (HTTP on loopback)", lambda url: _require(url, is_secure_url(url))
 )
+SECRET_URL: Final = ValueType("a URL", SecretUrl)
 HTTP_URL: Final = ValueType("an HTTP or HTTPS URL", _parse_http_url)
-MAIL_SERVER: Final = ValueType("an smtp://, smtps:// or smtp+plain:// URL with a host", _parse_mail_server)
+MAIL_SERVER: Final = ValueType("an smtp://, smtps:// or smtp+plain:// URL with a host", _parse_mail_url)
 CONSOLE_URL: Final = ValueType("none, or an address such as http://console:8000", _parse_console_url)
 BASE_URL: Final = ValueType("a URL such as https://example.org/mq", _parse_base_url)
 PATH_PREFIX: Final = ValueType("a URL path such as /rabbitmq", _parse_path_prefix)

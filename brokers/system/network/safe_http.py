@@ -141,8 +141,8 @@ def check_url(
     try:
         parts = urlsplit(url)
         port = parts.port
-    except ValueError as error:
-        raise AddressRefused(f"invalid URL: {error}") from error
+    except ValueError:  # Its text can quote a password.
+        raise AddressRefused("invalid URL: the host or port is malformed") from None
     if parts.scheme not in schemes:
         raise AddressRefused(f"the URL must start with {' or '.join(f'{scheme}://' for scheme in schemes)}")
     if parts.username is not None or parts.password is not None:

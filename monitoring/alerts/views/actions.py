@@ -14,7 +14,7 @@ from django.utils.translation import gettext_noop, ngettext
 
 from monitoring.alerts import actions
 from monitoring.alerts.views.active import HANDLE_ALERTS
-from monitoring.alerts.views.filters import MAX_CAUSES, firing_alerts, visible_alerts
+from monitoring.alerts.views.filters import MAX_CAUSES, firing_alerts
 from monitoring.models import Alert
 from monitoring.views.dialogs import DialogView
 
@@ -35,7 +35,7 @@ class AlertActionView(DialogView):
     @cached_property
     def alert(self) -> Alert:
         """The alert whose ID is in the URL. Raises ``Http404``."""
-        queryset = visible_alerts(self.cluster).select_related("rule", "acknowledged_by")
+        queryset = Alert.objects.visible_in(self.cluster).select_related("rule", "acknowledged_by")
         return get_object_or_404(queryset, pk=self.names["pk"])
 
     @property

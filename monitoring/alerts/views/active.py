@@ -9,11 +9,11 @@ from django.http import QueryDict
 from brokers.framework.live.page import Page
 from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.framework.ui.form_values import parse_filters
 from monitoring.alerts.views import filters
 from monitoring.models.alerts import Severity
 
-VIEW_ALERTS: Final = "monitoring.view_alert"
 HANDLE_ALERTS: Final = "monitoring.handle_alert"
 """The permission to acknowledge and silence alerts."""
 CHANGE_RULES: Final = "monitoring.change_rule"

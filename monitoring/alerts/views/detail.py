@@ -47,7 +47,7 @@ class AlertPage(AlertsTab):
         return self.memoize("alert", self._load_alert)
 
     def _load_alert(self) -> Alert | None:
-        queryset = filters.visible_alerts(self.cluster).filter(pk=self.names["pk"])
+        queryset = Alert.objects.visible_in(self.cluster).filter(pk=self.names["pk"])
         return queryset.select_related("rule", "acknowledged_by").first()
 
     @property
@@ -62,9 +62,11 @@ class AlertPage(AlertsTab):
         notifications = Notification.objects.filter(change__alert=alert).select_related("channel", "change")
         cause = filters.firing_alerts(self.cluster).filter(effects=alert).first()
         effects = filters.firing_alerts(self.cluster).filter(cause=alert)
-        earlier = Alert.objects.filter(
-            rule=alert.rule, cluster=self.cluster, subject_kind=alert.subject_kind, subject=alert.subject
-        ).exclude(pk=alert.pk)
+        earlier = (
+            Alert.objects.visible_in(self.cluster)
+            .filter(rule=alert.rule, subject_kind=alert.subject_kind, subject=alert.subject)
+            .exclude(pk=alert.pk)
+        )
         diagnosis = self._diagnosis_context(alert)
         shown_urls = {action.href for action in diagnosis.get("actions", ())}
         return {

@@ -11,12 +11,12 @@ from django.db.models import Case, Count, IntegerField, Q, QuerySet, Value, When
 from django.http import QueryDict
 
 from brokers.framework.db.text_search import search_filter
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.framework.ui.form_values import DATE_FILTERS, date_range_filter, parse_filters
 from brokers.models import Cluster
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, Rule
 from monitoring.models.alerts import Severity, SubjectKind
-from monitoring.timeseries.subject import queue_of_subject
 
 MAX_EFFECTS_SHOWN: Final = 12
 """The maximum number of related alerts listed under a root cause. The rest are only counted."""
@@ -43,20 +43,9 @@ class AlertGroup:
         return self.count - len(self.effects)
 
 
-def visible_alerts(cluster: Cluster) -> QuerySet[Alert]:
-    """Return the alerts that the user may see. A queue-scoped user sees only those queues' alerts."""
-    alerts = Alert.objects.filter(cluster=cluster)
-    if cluster.scope.is_whole_cluster:
-        return alerts
-    alerts = alerts.filter(subject_kind=SubjectKind.QUEUE)
-    subjects = alerts.order_by().values_list("subject", flat=True).distinct()
-    in_scope = [subject for subject in subjects if cluster.scope.includes(*queue_of_subject(subject))]
-    return alerts.filter(subject__in=in_scope)
-
-
 def firing_alerts(cluster: Cluster) -> QuerySet[Alert]:
     """Return the firing and acknowledged alerts, most severe first, then oldest first."""
-    alerts = visible_alerts(cluster).filter(resolved=None, state__in=Alert.FIRING_STATES)
+    alerts = Alert.objects.visible_in(cluster).filter(resolved=None, state__in=Alert.FIRING_STATES)
     return alerts.select_related("rule", "acknowledged_by").order_by(SEVERITY_RANK, "fired", "pk")
 
 
@@ -91,7 +80,7 @@ def alert_groups(cluster: Cluster, filters: Mapping[str, str] | None = None) -> 
 
 def pending(cluster: Cluster) -> QuerySet[Alert]:
     """Return the pending alerts that are not caused by another alert."""
-    alerts = visible_alerts(cluster).filter(resolved=None, state=Alert.State.PENDING, cause=None)
+    alerts = Alert.objects.visible_in(cluster).filter(resolved=None, state=Alert.State.PENDING, cause=None)
     return alerts.select_related("rule").order_by(SEVERITY_RANK, "started", "pk")
 
 
@@ -105,8 +94,8 @@ def _top_level_filter(cluster: Cluster) -> Q:
     top_level = Q(cause=None) | ~Q(cause__state__in=Alert.FIRING_STATES)
     return (
         top_level
-        if cluster.scope.is_whole_cluster
-        else top_level | ~Q(cause__in=visible_alerts(cluster).values("pk"))
+        if cluster.can_view_all(VIEW_ALERTS)
+        else top_level | ~Q(cause__in=Alert.objects.visible_in(cluster).values("pk"))
     )
 
 
@@ -135,14 +124,14 @@ def history(cluster: Cluster, filters: Mapping[str, str]) -> QuerySet[Alert]:
 
     Alerts with a cause are omitted unless the ``all`` filter is set. Dates are in the user's time zone.
     """
-    alerts = visible_alerts(cluster).filter(fired__isnull=False)
+    alerts = Alert.objects.visible_in(cluster).filter(fired__isnull=False)
     alerts = alerts.select_related("rule", "acknowledged_by", "cause").order_by("-fired", "-pk")
     for name, field in (
         ("rule", "rule__slug"), ("severity", "severity"), ("kind", "subject_kind"), ("state", "state"),
     ):  # fmt: skip
         if value := filters.get(name):
             alerts = alerts.filter(**{field: value})
-    if "all" not in filters and cluster.scope.is_whole_cluster:
+    if "all" not in filters and cluster.can_view_all(VIEW_ALERTS):
         alerts = alerts.filter(cause=None)
     alerts = alerts.filter(search_filter(filters.get("q", ""), "text", "subject", "note"))
     return alerts.filter(date_range_filter("fired", filters))

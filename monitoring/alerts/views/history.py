@@ -10,10 +10,11 @@ from django.http import HttpRequest, QueryDict, StreamingHttpResponse
 
 from brokers.framework.live.state import State
 from brokers.framework.live.table import clean_page_param, paginate_queryset
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
 from brokers.text import csv_export
-from monitoring.alerts.views.active import VIEW_ALERTS, AlertsTab
+from monitoring.alerts.views.active import AlertsTab
 from monitoring.alerts.views.filters import history, history_filters
 from monitoring.alerts.views.rule_descriptions import rule_name
 from monitoring.models import Alert, Rule
@@ -35,10 +36,11 @@ class AlertsHistoryPage(AlertsTab):
 
     def context(self, state: State) -> dict[str, Any]:
         alerts, pagination = paginate_queryset(history(self.cluster, self.params), self.params)
+        rules = Rule.objects.filter(pk__in=Alert.objects.visible_in(self.cluster).values("rule"))
         return {
             **pagination,
             "alerts": alerts,
-            "rules": {rule.slug: rule_name(rule) for rule in Rule.objects.all()},
+            "rules": {rule.slug: rule_name(rule) for rule in rules},
             "severities": [*reversed(Severity.choices)],
             "states": [choice for choice in Alert.State.choices if choice[0] != Alert.State.PENDING],
         }

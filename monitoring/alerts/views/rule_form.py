@@ -6,19 +6,19 @@ from typing import Any, Final
 
 from django import forms
 from django.core.exceptions import ValidationError
-from django.db.models import Q
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils.text import slugify
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 
+from brokers.framework.permissions.authorization import VIEW_ALERTS
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.models import Cluster
 from monitoring.alerts import actions
 from monitoring.alerts.builtin import is_edited
 from monitoring.alerts.views import runbooks
-from monitoring.alerts.views.active import CHANGE_RULES, VIEW_ALERTS
+from monitoring.alerts.views.active import CHANGE_RULES
 from monitoring.alerts.views.rule_descriptions import UNIT_LABELS
 from monitoring.alerts.views.rule_fields import DurationField, LabelsField
 from monitoring.alerts.views.rule_preview import preview
@@ -193,7 +193,9 @@ class PreviewRuleView(ClusterView):
     permission_required = CHANGE_RULES
 
     def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
-        existing = Rule.objects.filter(slug=request.POST.get("slug", "")[:50]).first()
+        existing = (
+            Rule.objects.visible_in(self.cluster).filter(slug=request.POST.get("slug", "")[:50]).first()
+        )
         form = RuleForm(request.POST, instance=existing or Rule(), current_cluster=self.cluster)
         if not form.is_valid():
             return render(request, "alerts/rules/_preview.html", {"form": form})
@@ -205,4 +207,4 @@ class PreviewRuleView(ClusterView):
 
 def find_rule(cluster: Cluster, slug: str) -> Rule:
     """Return the rule ``slug`` if it applies to ``cluster``. Raises ``Http404``."""
-    return get_object_or_404(Rule.objects.filter(Q(cluster=None) | Q(cluster=cluster)), slug=slug)
+    return get_object_or_404(Rule.objects.visible_in(cluster), slug=slug)

@@ -66,7 +66,7 @@ class RulesPage(AlertsTab):
         firing = Count(
             "alerts", filter=in_cluster & Q(alerts__resolved=None, alerts__state__in=Alert.FIRING_STATES)
         )
-        rules = Rule.objects.filter(Q(cluster=None) | Q(cluster=self.cluster)).annotate(
+        rules = Rule.objects.visible_in(self.cluster).annotate(
             firing=firing, last=Max("alerts__fired", filter=in_cluster), rank=filters.SEVERITY_RANK
         )
         return sorted(rules.order_by("-enabled", "rank", "name"), key=lambda rule: not rule.firing)
@@ -88,7 +88,11 @@ class RuleActionView(DialogView):
     @property
     def firing_count(self) -> int:
         """The number of the rule's alerts that are firing or acknowledged."""
-        return self.rule.alerts.filter(resolved=None, state__in=Alert.FIRING_STATES).count()
+        return (
+            self.rule.alerts.visible_to(self.request.user)
+            .filter(resolved=None, state__in=Alert.FIRING_STATES)
+            .count()
+        )
 
     def context(self) -> dict[str, Any]:
         return {"rule": self.rule, "firing_count": self.firing_count}
@@ -115,7 +119,7 @@ class DeleteRuleView(DeletionView, RuleActionView):
     """Deletes a custom rule and its alerts."""
 
     def confirmation(self) -> dict[str, Any]:
-        alert_count, firing = self.rule.alerts.count(), self.firing_count
+        alert_count, firing = self.rule.alerts.visible_to(self.request.user).count(), self.firing_count
         warnings = [
             ngettext(
                 "The rule will be deleted, along with its %(count)s alert and the alert history.",

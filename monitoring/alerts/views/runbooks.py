@@ -127,7 +127,7 @@ class RunbookView(RunbookPage):
         runbook = find(slug)
         if runbook is None:
             raise Http404(f"Unknown runbook: {slug}")
-        rule = Rule.objects.filter(slug=slug).first()
+        rule = Rule.objects.visible_to(request.user).filter(slug=slug).first()
         return render(
             request,
             "alerts/runbooks/page.html",

@@ -87,7 +87,7 @@ class SilenceForm(SuppressionForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.fields["rule"].queryset = Rule.objects.all()  # type: ignore[attr-defined]  # a RuleField
+        self.fields["rule"].queryset = Rule.objects.visible_in(self.cluster)  # type: ignore[attr-defined]  # a RuleField
 
     @staticmethod
     def initial_for_alert(alert: Alert) -> dict[str, Any]:

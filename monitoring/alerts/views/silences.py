@@ -7,7 +7,6 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, ClassVar, Final
 
-from django.db.models import Q
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, render
 from django.utils import timezone
@@ -37,8 +36,8 @@ class SuppressionsPage(AlertsTab):
 
     def rows(self) -> Iterator[Suppression]:
         """Yield the silences or maintenance windows that apply to this cluster."""
-        queryset = self.model.objects.select_related("created_by", "cluster")
-        yield from queryset.filter(applies_to(self.cluster)).order_by("-ends", "-pk")[:MAX_ROWS]
+        queryset = self.model.objects.visible_in(self.cluster).select_related("created_by", "cluster")
+        yield from queryset.order_by("-ends", "-pk")[:MAX_ROWS]
 
     def context(self, state: State) -> dict[str, Any]:
         now = timezone.now()
@@ -46,11 +45,6 @@ class SuppressionsPage(AlertsTab):
         current = [(row, False) for row in rows if not has_ended(row, now)]
         past = [(row, True) for row in rows if has_ended(row, now) and now - row.ends < HISTORY_PERIOD]
         return {"rows": current + past, "now": now}
-
-
-def applies_to(cluster: Cluster) -> Q:
-    """Return a filter for silences or maintenance windows that apply to ``cluster`` or to all clusters."""
-    return Q(cluster=None) | Q(cluster=cluster)
 
 
 def has_ended(row: Suppression, now: Any) -> bool:
@@ -110,7 +104,7 @@ class CreateSilenceView(CreateSuppressionView):
             return {}
         if not (alert_id.isascii() and alert_id.isdecimal() and len(alert_id) < 16):
             raise Http404("no such alert")
-        queryset = Alert.objects.filter(cluster=self.cluster).select_related("rule")
+        queryset = Alert.objects.visible_in(self.cluster).select_related("rule")
         return SilenceForm.initial_for_alert(get_object_or_404(queryset, pk=int(alert_id)))
 
 
@@ -141,7 +135,7 @@ class EndSuppressionView(DialogView):
 
     def _get_suppression(self) -> Suppression:
         suppression: Suppression = get_object_or_404(
-            self.model, applies_to(self.cluster), pk=self.names["pk"]
+            self.model.objects.visible_in(self.cluster), pk=self.names["pk"]
         )
         return suppression
 

@@ -16,6 +16,7 @@ from django.db import Error, close_old_connections, connection
 from django.utils import timezone
 
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts.schedule import check_period_s
 from monitoring.alerts.watcher.fallback import POLL_INTERVAL_S, Watcher
@@ -37,18 +38,18 @@ HEARTBEAT_RETRY_S: Final = 15.0
 """The delay before a failed or skipped heartbeat is retried."""
 MAX_EVALUATION_AGE: Final = timedelta(seconds=30)
 
-HttpGet = Callable[[str], safe_http.Response]
+HttpGet = Callable[[SecretUrl], safe_http.Response]
 
 
-def http_get(url: str) -> safe_http.Response:
+def http_get(url: SecretUrl) -> safe_http.Response:
     """Send a GET request. Raises ``safe_http.AddressRefused`` or ``safe_http.RequestFailed``."""
-    return safe_http.request("GET", url, headers={"User-Agent": "mqconsole"})
+    return safe_http.request("GET", url.reveal(), headers={"User-Agent": "mqconsole"})
 
 
 class DeadMansSwitch:
     """Requests a URL periodically, but only while Celery or the watcher is evaluating the rules."""
 
-    def __init__(self, url: str, send: HttpGet = http_get) -> None:
+    def __init__(self, url: SecretUrl, send: HttpGet = http_get) -> None:
         self._url, self._send = url, send
         self._is_failing = False
 

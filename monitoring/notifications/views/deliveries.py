@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from django.contrib import messages
-from django.db.models import Prefetch
+from django.db.models import Prefetch, Q
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
@@ -16,7 +16,7 @@ from brokers.framework.live.table import clean_page_param, paginate_queryset
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
-from monitoring.models import Channel, Delivery, Notification
+from monitoring.models import Alert, Channel, Delivery, Notification
 from monitoring.notifications import actions, payload
 from monitoring.notifications.views.channels import NotificationsPart
 
@@ -36,7 +36,8 @@ class DeliveriesPage(NotificationsPart):
         )
 
     def context(self, state: State) -> dict[str, Any]:
-        notifications = Notification.objects.select_related("channel", "alert__cluster")
+        is_visible = Q(alert=None) | Q(alert__in=Alert.objects.visible_to(self.cluster.principal))
+        notifications = Notification.objects.filter(is_visible).select_related("channel", "alert__cluster")
         if "state" in self.params:
             notifications = notifications.filter(state=self.params["state"])
         if "channel" in self.params:

@@ -90,7 +90,7 @@ def record_events(
     """
     now = timezone.now()
     cutoff = now - MAX_EVENT_AGE
-    recorded = set(cluster.events.filter(started__gte=cutoff).values_list("subject", "started"))
+    recorded = set(cluster.events.filter(started__gte=cutoff).values_list("vhost", "subject", "started"))
     candidates = [
         *_failover_events(cluster, queues, cutoff, outages),
         *(_client_event(cluster, action) for action in actions),
@@ -98,7 +98,9 @@ def record_events(
     Event.objects.bulk_create(
         event
         for event in candidates
-        if event.started >= cutoff and (event.subject, event.started) not in recorded
+        if event.started >= cutoff
+        # An earlier release recorded no virtual host.
+        and recorded.isdisjoint((vhost, event.subject, event.started) for vhost in (event.vhost, ""))
     )
     for outage in outages:
         _record_outage(cluster, outage)
@@ -173,6 +175,8 @@ def _failover_events(
             cluster=cluster,
             severity=severity,
             subject=name,
+            vhost=queue.vhost,
+            queue=queue.name,
             node=cause,
             text=text + _("."),
             started=_to_datetime(failover.at),
@@ -196,8 +200,9 @@ def _client_event(cluster: Cluster, action: ClientAction) -> Event:
         text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     is_destructive = action.act in ("deleted", "purged")
     severity = Event.Severity.WARNING if is_destructive else Event.Severity.INFO
+    subject = {"subject": queue, "vhost": action.vhost, "queue": action.queue} if queue else {}
     return Event(
-        cluster=cluster, severity=severity, subject=queue, text=text + _("."), started=_to_datetime(action.at)
+        cluster=cluster, severity=severity, text=text + _("."), started=_to_datetime(action.at), **subject
     )
 
 

@@ -9,7 +9,6 @@ from typing import Final
 from django.http import Http404, HttpRequest, JsonResponse, StreamingHttpResponse
 from django.utils.translation import gettext as _
 
-from brokers.framework.live.charts import Annotation
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.downloads import lines_download
@@ -30,7 +29,7 @@ class SeriesView(ClusterView):
     def get(self, request: HttpRequest, **kwargs: str) -> JsonResponse:
         query = series_query_or_404(request)
         series = load_series(self.cluster, query)
-        return JsonResponse(as_json(series, query, annotations_for(self, query)))
+        return JsonResponse(as_json(series, query, load_annotations(self.cluster, query)))
 
 
 class SeriesCsvView(ClusterView):
@@ -63,17 +62,6 @@ def series_query_or_404(request: HttpRequest) -> SeriesQuery:
     if query.errors or unknown:
         raise Http404(" ".join([*query.errors, *(f"Unknown metric {name[:40]!r}." for name in unknown)]))
     return query
-
-
-def annotations_for(view: ClusterView, query: SeriesQuery) -> list[Annotation]:
-    """Return the chart markers (events, operations and alerts) in the time range that the user may see."""
-    user = view.request.user
-    return load_annotations(
-        view.cluster,
-        query,
-        operations=user.has_perm("brokers.view_operation"),
-        alerts=user.has_perm("monitoring.view_alert"),
-    )
 
 
 def csv_table(series: Sequence[SeriesLine]) -> tuple[list[str], Iterator[dict[str, object]]]:

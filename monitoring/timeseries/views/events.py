@@ -87,14 +87,14 @@ def timeline_until(
 ) -> list[TimelineEntry]:
     """Return the last ``count`` timeline entries up to ``end`` that match the filters ``wanted``, newest first."""
     wanted = wanted or {}
-    events = cluster.events.root_causes().filter(
+    events = Event.objects.visible_in(cluster).filter(
         search_filter(wanted.get("q", ""), "subject", "text"),
         date_range_filter("started", wanted),
         Q(started__lte=end) if end else Q(),
     )
     operations = filter_operations(cluster, wanted).filter(Q(created__lte=end) if end else Q())
     alerts = filters.history(cluster, wanted).filter(Q(fired__lte=end) if end else Q())
-    return merge_newest(count, events[:count], operations[:count], alerts[:count])
+    return merge_newest(count, events.root_causes()[:count], operations[:count], alerts[:count])
 
 
 class TimelinePage(Page):

@@ -22,8 +22,7 @@ from monitoring.alerts.views.rule_descriptions import SUBJECT_KIND_PLURALS, UNIT
 from monitoring.models import Series
 from monitoring.timeseries import store
 from monitoring.timeseries.metric import PERCENTILE_METRICS, Metric, Unit, metrics_for_kind
-from monitoring.timeseries.views.data import annotations_for
-from monitoring.timeseries.views.lines import SeriesLine, load_series
+from monitoring.timeseries.views.lines import SeriesLine, load_annotations, load_series
 from monitoring.timeseries.views.selection import (
     COMPARISON_PERIODS,
     MAX_NAME_LENGTH,
@@ -61,7 +60,7 @@ class UnitChart:
 
 def build_charts(view: ClusterView, query: SeriesQuery) -> list[UnitChart]:
     """Return one chart per unit for ``query``."""
-    annotations = annotations_for(view, query)
+    annotations = load_annotations(view.cluster, query)
     charts: list[UnitChart] = []
     remaining = MAX_SERIES
     for unit, part in query.by_unit():

@@ -15,12 +15,12 @@ from brokers.framework.live.colors import series_colors
 from brokers.framework.operations import visible_operations
 from brokers.models import Cluster, Event
 from brokers.text.formatting import UNKNOWN, abbreviate
-from monitoring.alerts.views.filters import visible_alerts
 from monitoring.alerts.views.rule_descriptions import UNIT_FORMATTERS
+from monitoring.models import Alert
 from monitoring.timeseries import store
 from monitoring.timeseries.buckets import Points
 from monitoring.timeseries.metric import Metric
-from monitoring.timeseries.subject import Subject
+from monitoring.timeseries.subject import Subject, queue_of_subject
 from monitoring.timeseries.views.selection import MAX_SERIES, SeriesQuery
 
 MAX_ANNOTATIONS: Final = 60
@@ -139,23 +139,19 @@ def _round_values(values: Iterable[float | None]) -> list[float | None]:
     return [None if value is None else float(f"{value:.6g}") for value in values]
 
 
-def load_annotations(
-    cluster: Cluster, query: SeriesQuery, *, operations: bool, alerts: bool
-) -> list[Annotation]:
+def load_annotations(cluster: Cluster, query: SeriesQuery) -> list[Annotation]:
     """Return the events, operations and alerts for the query's subjects and time range, in order."""
     start, end = (datetime.fromtimestamp(at, UTC) for at in (query.start, query.end))
-    annotations = [*_events(cluster, query, start, end)]
-    if operations:
-        annotations += _operations(cluster, query, start, end)
-    if alerts:
-        annotations += _alerts(cluster, query, start, end)
+    annotations = [
+        mark for load in (_events, _operations, _alerts) for mark in load(cluster, query, start, end)
+    ]
     return sorted(annotations, key=lambda mark: mark.at)
 
 
 def _events(cluster: Cluster, query: SeriesQuery, start: datetime, end: datetime) -> list[Annotation]:
-    rows = Event.objects.filter(cluster=cluster, started__gte=start, started__lt=end)
+    rows = Event.objects.visible_in(cluster).filter(started__gte=start, started__lt=end)
     if query.kind == "queue":
-        rows = rows.filter(subject__in=query.names)
+        rows = rows.about(*map(queue_of_subject, query.names))
     elif query.kind == "node":
         rows = rows.filter(subject="", node__in=query.names)
     else:
@@ -184,7 +180,7 @@ def _operations(cluster: Cluster, query: SeriesQuery, start: datetime, end: date
 
 
 def _alerts(cluster: Cluster, query: SeriesQuery, start: datetime, end: datetime) -> list[Annotation]:
-    rows = visible_alerts(cluster).filter(fired__gte=start, fired__lt=end).order_by("-fired")
+    rows = Alert.objects.visible_in(cluster).filter(fired__gte=start, fired__lt=end).order_by("-fired")
     if query.kind in ("queue", "node"):
         is_selected = Q(subject_kind=query.kind, subject__in=query.names)
         rows = rows.filter(is_selected | Q(subject_kind="cluster"))

@@ -5,13 +5,18 @@ URLs and operation types are discovered automatically, so new ones are tested wi
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
+from importlib import import_module
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
+from django.apps import apps
 from django.contrib.auth.models import Group, Permission
 from django.core.exceptions import PermissionDenied
+from django.db import connection
 from django.http import Http404
 from django.test import Client
 from django.utils import timezone
@@ -27,6 +32,9 @@ from brokers.framework.permissions.authorization import OPERATE, VIEW, Principal
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.framework.ui.base import resolve_live_page
 from brokers.models import Cluster, Event, Operation, RoleLimit
+from monitoring.models import Alert, Rule
+from monitoring.timeseries.collector.events import record_events
+from monitoring.timeseries.subject import subject_of_queue
 from mqconsole.accounts.models import ApiToken, User
 from tests.console.alert_factories import create_lagging_alert
 from tests.console.fakes.cluster import FakeCluster, queue
@@ -72,7 +80,12 @@ def limited_user(row: Cluster, fake: FakeCluster, create_user: Callable[[str], U
         cluster=row, kind="failover", target=OWN_QUEUE, params={**params, "name": OWN_QUEUE}
     )
     Event.objects.create(
-        cluster=row, severity="info", subject=OTHER_QUEUE, text=f"{OTHER_QUEUE} has another leader"
+        cluster=row,
+        severity="info",
+        subject=OTHER_QUEUE,
+        vhost="/",
+        queue=OTHER_QUEUE,
+        text=f"{OTHER_QUEUE} has another leader",
     )
     return user
 
@@ -250,3 +263,46 @@ def test_tails_and_logs_stay_within_the_scope(limited_user: User, limit: dict[st
     ):
         with pytest.raises(PermissionDenied):
             resolve_live_page(f"/clusters/local/{path}", limited_user)
+
+
+def test_events_are_scoped_by_queue_and_not_by_display_name(row: Cluster, limited_user: User) -> None:
+    RoleLimit.objects.update(vhosts="a", queues="*")
+    keys = [("a", "b"), ("a", "b: c\0"), ("/", "a: b"), ("a: b", "c\0")]
+    action = {"at": time.time(), "resource": "queue", "act": "purged", "user": "u", "peer": "", "messages": 0}
+    record_events(row, (), [Mock(vhost=vhost, queue=name, **action) for vhost, name in keys])
+    ambiguous = row.events.create(subject="a: b")
+    assert sorted(Event.objects.visible_to(limited_user).values_list("vhost", "queue")) == keys[:2]
+    assert ambiguous in Event.objects.visible_in(row).about(("a", "b"))
+
+
+def test_migrations_name_only_unambiguous_queues(row: Cluster) -> None:
+    keys = {("/", "q"), ("/", "a: b"), ("a", "b: c"), ("a: %3A %", "\0")}
+    for key in keys:
+        create_lagging_alert(row, subject_of_queue(*key))
+    Alert.objects.update(vhost="", queue="")
+    Event.objects.bulk_create(Event(cluster=row, subject=subject) for subject in ("q", "a: b", ""))
+    for name in ("brokers.migrations.0008_event_queue", "monitoring.migrations.0005_alert_queue"):
+        import_module(name).set_queues(apps, Mock(connection=connection))
+    assert set(Alert.objects.values_list("vhost", "queue")) == keys
+    assert set(Event.objects.values_list("vhost", "queue")) == {("/", "q"), ("", "")}
+
+
+def test_no_page_shows_records_outside_the_scope_of_their_own_permission(
+    row: Cluster, limited_user: User, client: Client
+) -> None:
+    """Another role opens all pages, including the Django admin, but grants no access to the records."""
+    role = Group.objects.get(name="admin")
+    role.permissions.remove(
+        *Permission.objects.filter(codename__in=("view_alert", "view_event", "view_rule"))
+    )
+    limited_user.groups.add(role)
+    Alert.objects.filter(queue=OTHER_QUEUE).update(text="canary")
+    Event.objects.update(text="canary", severity="warning")
+    Rule.objects.create(name="canary", slug="canary", subject_kind="queue", metric="depth")
+    client.force_login(limited_user)
+    admin_urls = [f"/admin/{name}/" for name in ("brokers/event", "monitoring/alert", "monitoring/rule")]
+    assert all(client.get(url).status_code == 200 for url in admin_urls)
+    urls = [url for url, _has_queue in all_urls(OTHER_QUEUE) if url.startswith("/clusters/")]
+    assert [
+        url for url in (*urls, *admin_urls) if b"canary" in getattr(client.get(url), "content", b"")
+    ] == []

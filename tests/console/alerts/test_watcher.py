@@ -12,6 +12,7 @@ from django.utils import timezone
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts import schedule
 from monitoring.alerts.views.rule_preview import backtest_last_day
@@ -164,13 +165,13 @@ def test_a_heartbeat_is_sent_only_while_rules_are_evaluated(start: datetime) -> 
     sent: list[str] = []
     status = 200
 
-    def get(url: str) -> safe_http.Response:
+    def get(url: SecretUrl) -> safe_http.Response:
         sent.append(url)
         if not status:
             raise safe_http.RequestFailed("no answer")
         return safe_http.Response(status, {}, b"")
 
-    heartbeat = DeadMansSwitch("https://hc.example/x", get)
+    heartbeat = DeadMansSwitch(SecretUrl("https://hc.example/x"), get)
     assert heartbeat.ping(start) == HEARTBEAT_RETRY_S
     heartbeats.record(heartbeats.EVALUATION, start)
     assert heartbeat.ping(later(start, 10)) == HEARTBEAT_INTERVAL_S

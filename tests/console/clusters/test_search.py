@@ -21,7 +21,7 @@ def test_deleted_queue_is_found_by_its_last_event(viewer: Client, fake: FakeClus
         ("old-orders", "guest deleted old-orders."),
         ("orders", "guest purged orders."),
     ):
-        cluster.events.create(severity="info", subject=name, text=text)
+        cluster.events.create(severity="info", subject=name, vhost="/", queue=name, text=text)
     page = viewer.get("/clusters/local/search/?q=orders").content.decode()
     assert "guest deleted old-orders." in page
     assert 'href="/clusters/local/queues/~2F/old-orders/"' in page

@@ -12,6 +12,7 @@ from django_celery_beat.models import PeriodicTask
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
+from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, metrics, schedule
 from monitoring.alerts.watcher.fallback import Watcher
@@ -80,7 +81,9 @@ def test_watcher_takes_over_evaluation(now: datetime, fake: FakeCluster) -> None
 
 
 def test_dead_mans_switch_ignores_future_heartbeats(now: datetime) -> None:
-    heartbeat = DeadMansSwitch("https://hc.example/x", lambda _url: safe_http.Response(200, {}, b""))
+    heartbeat = DeadMansSwitch(
+        SecretUrl("https://hc.example/x"), lambda _url: safe_http.Response(200, {}, b"")
+    )
     assert heartbeat.ping(now) == HEARTBEAT_RETRY_S
     evaluation.run(heartbeats.CHECKS, now)
     assert heartbeat.ping(now) == HEARTBEAT_INTERVAL_S

@@ -40,11 +40,12 @@ from brokers.features.migration.state import FINISH, MIGRATE, PREPARE, ROLL_BACK
 from brokers.features.migration.usage import is_drained_by_migration, list_clients
 from brokers.features.migration.verification import describe_differences
 from brokers.features.moves import shovels as move_shovels
-from brokers.framework.db.encrypted_fields import MASK, mask_secrets
+from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import runner, worker
 from brokers.framework.operations.base import Job, Plan
 from brokers.management.commands.adopt import BLOCKED_EXIT_STATUS, Command, NotConfirmed
 from brokers.models import Cluster, Operation
+from brokers.system.secret_url import MASK
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench import results
 from tests.console.fakes.clients import connection

@@ -200,7 +200,7 @@ def test_shovel_password_is_redacted_from_errors() -> None:
     shovels = RabbitMQShovels(Management(("http://mq",), "guest", "guest", reject), LinkPauses())
     with pytest.raises(RequestRejected) as caught:
         shovels.start("/", "move", ShovelRoute("orders", "move", source=["amqp://mover:secret@mq1:5672/%2F"]))
-    assert str(caught.value) == '"amqp://mq1:5672/%2F" not a valid URI'
+    assert str(caught.value) == '"amqp://********@mq1:5672/%2F" not a valid URI'
 
 
 def apply_policy(cluster: FakeCluster, settings: dict[str, object]) -> None:

@@ -19,6 +19,7 @@ from django.utils import timezone
 
 from brokers.framework.db import leases
 from brokers.system.network import safe_http
+from brokers.system.secret_url import MASK, SecretUrl
 from monitoring import heartbeats
 from monitoring.models import Alert, AlertChange, Channel, Delivery, Notification, Route
 from monitoring.notifications import chat_process, outbox, sender, webhook
@@ -246,7 +247,7 @@ def test_waiting_escalation_is_dropped_on_acknowledgment(hook: Webhook) -> None:
 def test_an_error_page_does_not_reveal_the_secret_parts_of_a_webhook_url() -> None:
     url = "https://example.org/hook/path-secret?token=query%2Bsecret"
     page = "Cannot POST /hook/path-secret?token=query%2Bsecret (query+secret)"
-    assert webhook.redact(page, url) == "Cannot POST /hook/***?token=*** (***)"
+    assert SecretUrl(url).redact(page) == f"Cannot POST /hook/{MASK}?{MASK}={MASK} ({MASK})"
 
 
 def test_failed_webhook_is_retried_with_the_same_key(hook: Webhook) -> None:

@@ -80,7 +80,9 @@ def test_text_that_is_not_utf_8_can_be_stored_linked_and_exported(row: Cluster) 
 
 
 def test_a_limited_role_cannot_reach_events_through_a_name_with_a_prefix(row: Cluster) -> None:
-    event = row.events.create(severity="info", subject="payroll: salaries", text="purged")
+    event = row.events.create(
+        severity="info", subject="payroll: salaries", vhost="payroll", queue="salaries", text="purged"
+    )
     row.scope = Scope(frozenset({("/", "*")}))
     assert RecentActivity(row, ("/", "payroll: salaries")).events == []
     row.scope = Scope(frozenset({("payroll", "*")}))

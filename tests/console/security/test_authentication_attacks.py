@@ -23,8 +23,9 @@ from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
 from brokers.features.backups.console_database import write_copy
-from brokers.framework.db.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
+from brokers.framework.db.encrypted_fields import DecryptionError, decrypt, encrypt, mask_secrets
 from brokers.models import Cluster, Operation
+from brokers.system.secret_url import MASK
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User
@@ -455,10 +456,10 @@ def test_cluster_secrets_never_leak_and_survive_key_rotation(
 
 
 def test_secrets_are_masked() -> None:
-    before = {"password": "x", "url": "http://me:pw@host/", "list": [{"api_key": "y"}], "port": 5}
+    before = {"password": "x", "urls": "http://me:p w@host/", "list": [{"api_key": "y"}], "port": 5}
     result = mask_secrets(before)
     assert result == {
-        "password": MASK, "url": f"http://me:{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
+        "password": MASK, "urls": f"http://{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
     }  # fmt: skip
 
 

@@ -62,7 +62,15 @@ def test_lists_records_that_overlap_the_range(row: Cluster, read: Read) -> None:
     create_lagging_alert(row, "outside", fired=old, resolved=old)
     create_operation(row, "slow", created=old, finished=now, created_by=user, reason="ticket 42")
     create_operation(row, "outside", created=old, finished=old)
-    Event.objects.create(cluster=row, severity="warning", subject="moved", node="node2", text="leader")
+    Event.objects.create(
+        cluster=row,
+        severity="warning",
+        subject="moved",
+        vhost="/",
+        queue="moved",
+        node="node2",
+        text="leader",
+    )
     Event.objects.create(cluster=row, severity="warning", node="node2", text="node2 crashed")
     Event.objects.create(cluster=row, severity="warning", text="outside", started=old)
     text = read()
@@ -127,8 +135,10 @@ def test_limited_role_sees_only_its_virtual_host(row: Cluster, read: Read, viewe
     # The second queue is in "/", but its display name looks like that of a queue in "shop".
     for subject, name in (("shop: orders", "shop: orders"), ("/: shop: vault", "shop: vault")):
         Series.objects.create(cluster=row, kind="queue", name=subject)
-        Event.objects.create(cluster=row, severity="warning", subject=name, text=f"purged {name}")
         alert = create_lagging_alert(row, subject)
+        row.events.create(
+            severity="warning", subject=name, vhost=alert.vhost, queue=alert.queue, text=f"purged {name}"
+        )
     Event.objects.create(cluster=row, severity="info", text="created user vault")
     create_operation(row, "vault")
     text = read()
@@ -165,7 +175,15 @@ def test_is_bounded_and_states_truncation(
     row: Cluster, read: Read, django_assert_max_num_queries: Any
 ) -> None:
     Event.objects.bulk_create(
-        Event(cluster=row, severity="warning", subject=f"q{number}", text="purged") for number in range(1000)
+        Event(
+            cluster=row,
+            severity="warning",
+            subject=f"q{number}",
+            vhost="/",
+            queue=f"q{number}",
+            text="purged",
+        )
+        for number in range(1000)
     )
     with django_assert_max_num_queries(250):
         text = read(range="1y")

@@ -501,8 +501,9 @@ def test_the_pages_of_one_user_do_not_delay_other_users(
             row.scope,
             row.read_scope,
             row.export_scope,
-            row.operation_scope,
+            tuple(row.record_scopes.values()),
             row.masking,
+            None,
         )
         hub._views[key] = View(key, renderer, {Subscription(print, user_id)})
     for _ in range(3):
@@ -542,8 +543,9 @@ def test_no_page_starves_under_continuous_ticks(row: Cluster) -> None:
                 row.scope,
                 row.read_scope,
                 row.export_scope,
-                row.operation_scope,
+                tuple(row.record_scopes.values()),
                 row.masking,
+                None,
             ),
             Renderer(page),
         )

@@ -239,7 +239,7 @@ def test_apprise_log_redacts_url_secrets() -> None:
     log.emit(
         logging.LogRecord("apprise", 30, "", 0, "bot abcdefg_hijklmnop of %s is gone", ("12315544",), None)
     )
-    assert log.text == "bot … of … is gone"
+    assert log.text == "bot ******** of ******** is gone"
 
 
 def test_apprise_runs_in_a_process_without_secrets(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -67,7 +67,7 @@ class Client:
         owner: Owner | None = None,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
-        self._transport, self._sanitize = writer.transport, uri.sanitize
+        self._transport, self._sanitize = writer.transport, uri.redact
         self._pacer = Pacer()
         self._frames = FrameReader(max_message_bytes)
         self._owner = owner or ResourceAccount().create_owner("/", "link")

@@ -220,12 +220,13 @@ class LinkHost(Component):
 
 
 def _build_login(uri: AmqpUri, properties: Table) -> m.ConnectionStartOk:
-    if "\0" in uri.user + uri.password:  # NUL would shift the fields of PLAIN and select another user.
+    password = uri.reveal_password()
+    if "\0" in uri.user + password:  # NUL would shift the fields of PLAIN and select another user.
         raise LinkError("the user name and the password must not contain a NUL character")
     mechanism = uri.options.get("auth_mechanism", "plain").upper()
     responses = {
-        "PLAIN": f"\0{uri.user}\0{uri.password}".encode(),
-        "AMQPLAIN": encode_table({"LOGIN": uri.user, "PASSWORD": uri.password})[4:],
+        "PLAIN": f"\0{uri.user}\0{password}".encode(),
+        "AMQPLAIN": encode_table({"LOGIN": uri.user, "PASSWORD": password})[4:],
         "EXTERNAL": b"",
     }
     return m.ConnectionStartOk(properties, mechanism, responses[mechanism])

@@ -31,6 +31,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.domain.errors import ClusterError
 from brokers.features.readiness.locations import store_warning
 from brokers.models import Archive, Cluster, DeletedQueue
+from brokers.system.secret_url import SecretUrl
 from brokers.text.translatable import deserialize, join_texts
 from brokers.text.translatable import gettext as _
 
@@ -196,7 +197,7 @@ def describe(archive: Archive) -> dict[str, Any]:
     lag = archive.lag
     return {
         "name": archive.name,
-        "store": archive.store,
+        "store": str(SecretUrl(archive.store, "path")),
         "enabled": archive.enabled,
         "encrypted": archive.encrypted,
         "recovery_point_seconds": None if lag is None else round(lag, 1),

@@ -40,6 +40,7 @@ from brokers.framework.ui.form_values import (
 from brokers.framework.ui.operation_dialog import OperationView, is_preview_request
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.models import Archive
+from brokers.system.secret_url import SecretUrl
 from brokers.text.naming import queue_name
 
 SCOPE_CHOICES: Final = {
@@ -321,7 +322,7 @@ class ArchiveView(BackupSettingsView):
             # A user who opens this form for a disabled archive most likely wants to enable it.
             "enabled": "enabled" in form if "keep_days" in form else True,
             "numbers": _number_fields(form, scheduling.ARCHIVE_LIMITS, current),
-            "store": current.store or Store().url,
+            "store": SecretUrl(current.store, "path") or Store().url,
             "is_encrypted": current.encrypted
             if current.pk is not None
             else Keys.load().encrypting is not None,

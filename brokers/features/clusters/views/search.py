@@ -176,20 +176,15 @@ class SearchView(ClusterView):
 
     def _deleted_queues(self, state: State, terms: list[str]) -> list[SearchResult]:
         """Return the last event of each deleted queue. Its former page shows who deleted it."""
-        existing_names = {queue_name(*key) for key in state.queues.copy()}
-        events = self.cluster.events.all()
+        events = Event.objects.visible_in(self.cluster).exclude(queue="")
         for term in terms:
             events = events.filter(subject__icontains=term)
-        last_events: dict[str, Event] = {}
+        hits: dict[tuple[str, str], SearchResult] = {}
         for event in events[:MAX_EVENTS_SCANNED]:
-            if event.subject not in existing_names:
-                last_events.setdefault(event.subject, event)
-        hits = []
-        for event in list(last_events.values())[:MAX_HITS_PER_GROUP]:
-            vhost, _colon, name = event.subject.rpartition(": ")  # see queue_name
-            url = reverse("queue", args=(self.cluster.slug, vhost or "/", name))
-            hits.append(SearchResult(event.text, url, icon="queues"))
-        return hits
+            if (key := (event.vhost, event.queue)) not in state.queues and key not in hits:
+                url = reverse("queue", args=(self.cluster.slug, *key))
+                hits[key] = SearchResult(event.text, url, icon="queues")
+        return list(hits.values())[:MAX_HITS_PER_GROUP]
 
     def _nodes(self, state: State, terms: list[str]) -> list[SearchResult]:
         url = reverse("nodes", args=(self.cluster.slug,))

@@ -26,7 +26,7 @@ from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
 from brokers.domain.content import Definitions
-from brokers.domain.definition_items import mask_definitions, without_link_resources
+from brokers.domain.definition_items import without_link_resources
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.features.dead_letters.operations import (
     SelectionParameters,
@@ -277,7 +277,6 @@ def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> D
         description = _("All definitions, without the password hashes of the broker's users.")
         definitions["users"] = [{**row, "password_hash": ""} for row in definitions.get("users", ())]
         # The URIs of shovels and federation upstreams contain passwords and key passphrases.
-        definitions = mask_definitions(definitions)
         for section in definitions.keys() & {"parameters", "global_parameters"}:
             definitions[section] = mask_secrets(definitions[section])
     now = timezone.now()

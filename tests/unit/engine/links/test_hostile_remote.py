@@ -45,7 +45,7 @@ def test_remote_texts_have_no_password_or_control_character() -> None:
 @pytest.mark.parametrize("password", ["", "app", "e"])
 def test_weak_passwords_do_not_garble_errors(password: str) -> None:
     text = "refused for user 'app'"
-    assert AmqpUri.parse(f"amqp://app:{password}@east").sanitize(text) == text
+    assert AmqpUri.parse(f"amqp://app:{password}@east").redact(text) == text
 
 
 def test_floods_are_processed_in_separate_iterations() -> None:

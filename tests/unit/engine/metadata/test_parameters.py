@@ -87,7 +87,7 @@ def test_only_an_administrator_of_an_upgraded_cluster_can_keep_routes(site: Meta
 )
 def test_uri_parts(text: str, expected: tuple[object, ...]) -> None:
     uri = AmqpUri.parse(text)
-    assert (uri.host, uri.port, uri.vhost, uri.user, uri.password) == expected
+    assert (uri.host, uri.port, uri.vhost, uri.user, uri.reveal_password()) == expected
 
 
 @pytest.mark.parametrize(

@@ -202,7 +202,7 @@ MAX_TTL_MS = 315_360_000_000
 _NUMBER = re.compile(r"([+-]?[0-9]+)(.*)", re.DOTALL)
 
 
-def parse_expiration(text: str) -> int:
+def parse_expiration(text: str, *, quotes_value: bool = True) -> int:
     """Parse an ``expiration`` in milliseconds. Raise RabbitMQ's 406 error if it is invalid or out of range."""
     match = _NUMBER.fullmatch(text)
     if match is None:
@@ -213,4 +213,6 @@ def parse_expiration(text: str) -> int:
         return int(match[1])
     else:
         problem = f"{{value_{'negative' if match[1].startswith('-') else 'too_large'},{match[1]}}}"
-    raise precondition_failed(f"invalid expiration '{text}': {problem}")
+    raise precondition_failed(
+        f"invalid expiration '{text}': {problem}" if quotes_value else "invalid expiration"
+    )

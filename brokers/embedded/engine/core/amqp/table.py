@@ -313,7 +313,7 @@ def _encode_int(value: int) -> bytes:
     try:
         raw = _SCALARS[tag[0]].pack(value)
     except struct.error as exc:
-        raise ValueError(f"{value} does not fit into 64 bits") from exc
+        raise ValueError("an integer does not fit into 64 bits") from exc
     return tag + raw
 
 
@@ -323,5 +323,5 @@ def _encode_decimal(value: Decimal) -> bytes:
     if isinstance(exponent, int) and 0 < exponent <= 10:
         number, exponent = number * 10**exponent, 0
     if sign or not isinstance(exponent, int) or not -255 <= exponent <= 0 or number >= 2**32:
-        raise ValueError(f"{value} is not a valid AMQP decimal: 32 bits unsigned, up to 255 places")
+        raise ValueError("a number is not a valid AMQP decimal: 32 bits unsigned, up to 255 places")
     return b"D" + _DECIMAL.pack(-exponent, number)

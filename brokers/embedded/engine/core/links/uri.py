@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Final
 
-PASSWORD_MASK: Final = "*" * 8
+from brokers.system.secret_url import MASK, SecretUrl, percent_decode
+
+PASSWORD_MASK: Final = MASK
 TLS_FILE_OPTIONS: Final = frozenset({"cacertfile", "certfile", "keyfile"})
 MAX_URI_CHARS: Final = 8192
 """The max length of a URI. It leaves room for an access token as the password."""
@@ -26,44 +27,48 @@ _OPTION_FORMATS: Final = {
     "verify": "verify_peer|verify_none",
     "auth_mechanism": "(?i)plain|amqplain|external",
 }
-_ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 # Any other option may be a secret, or the rest of a passphrase with an unescaped "&".
 _PUBLIC_OPTIONS: Final = "|".join((*_OPTION_FORMATS, *TLS_FILE_OPTIONS, "fail_if_no_peer_cert", "depth"))
 _PASSWORDS: Final = re.compile(rf"(^\w+://[^:@/?]*:)[^@]+(?=@)|([?&](?!(?:{_PUBLIC_OPTIONS})=)\w+=)[^&]+")
-_QUERY: Final = re.compile(r"\?\w+=.*", re.DOTALL)
-_USERINFO: Final = re.compile(r"(^|(?<=://))(?!\w+://).*@", re.DOTALL)
+_QUERY: Final = re.compile(rf"\?(?:{_PUBLIC_OPTIONS}|password)=.*", re.DOTALL)
 
 
-@dataclass(frozen=True, slots=True)
-class AmqpUri:
-    """A parsed URI. Neither ``str`` nor ``repr`` contains a secret."""
+class AmqpUri(SecretUrl):
+    """A valid URI and its parts. Create it with ``parse``."""
 
-    redacted: str
-    """The URI without user, password and query."""
-    is_tls: bool
-    host: str
-    port: int
-    vhost: str | None
-    """None selects the ``default_vhost`` of the link."""
-    user: str
-    password: str = field(repr=False)
-    options: Mapping[str, str] = field(repr=False, hash=False)
-    """The decoded query, such as ``heartbeat`` (s), ``connection_timeout`` (ms) and the key's ``password``."""
+    __slots__ = ("_password", "host", "is_tls", "options", "port", "redacted", "user", "vhost")
+
+    def __init__(self, match: re.Match[str], options: Mapping[str, str]) -> None:
+        super().__init__(match[0], "path")
+        self.redacted = f"{match['scheme']}://" + re.sub(r"\?.+", "", match[0][match.start("host") :])
+        """The URI without user, password and query. Stored checkpoints contain it, so it must not change."""
+        self.is_tls = match["scheme"].lower() == "amqps"
+        self.host: str = match["host"].strip("[]") or ("localhost" if match["port"] else "")
+        self.port = int(match["port"] or (5671 if self.is_tls else 5672))
+        self.vhost = _decode(match["vhost"] or "") or None
+        """None selects the ``default_vhost`` of the link."""
+        self.user = _decode(match["user"] or "guest")
+        self._password = "guest" if match["password"] is None else _decode(match["password"])
+        self.options = options
+        """The decoded query, such as ``heartbeat`` (s), ``connection_timeout`` (ms) and the key's ``password``."""
 
     def __str__(self) -> str:
-        return self.redacted
+        return self.redacted.partition("#")[0]
+
+    def reveal_password(self) -> str:
+        return self._password
 
     @property
     def is_local(self) -> bool:
         """True for this cluster. The link's owner is authorized then, and the URI's credentials are ignored."""
         return not self.host
 
-    def sanitize(self, text: str) -> str:
+    def redact(self, text: str) -> str:
         """Return a broker's error text without control characters, and cut off where it quotes the password."""
         # The broker may truncate a long password. Masking a part of the user or vhost would reveal it.
-        if self.password not in f"{self.user} {self.vhost}":
-            boundary = r"\b" if len(self.password) < 8 and self.password.isalnum() else ""
-            text = re.sub(f"(?s){boundary}{re.escape(self.password[:16])}{boundary}.*", PASSWORD_MASK, text)
+        if self._password not in f"{self.user} {self.vhost}":
+            boundary = r"\b" if len(self._password) < 8 and self._password.isalnum() else ""
+            text = re.sub(f"(?s){boundary}{re.escape(self._password[:16])}{boundary}.*", PASSWORD_MASK, text)
         return "".join(char if char.isprintable() else " " for char in text)
 
     def to_local(self) -> AmqpUri:
@@ -84,24 +89,14 @@ class AmqpUri:
         for name, pattern in _OPTION_FORMATS.items():
             if name in options and not re.fullmatch(pattern, options[name]):
                 raise ValueError(f"the URI option '{name}' must match {pattern}")
-        is_tls, vhost = match["scheme"].lower() == "amqps", _decode(match["vhost"] or "")
-        if len(vhost.encode()) > 255:
+        if len(_decode(match["vhost"] or "").encode()) > 255:
             raise ValueError("the virtual host of a URI must have at most 255 bytes")
-        return cls(
-            redact_uris(text),
-            is_tls,
-            match["host"].strip("[]") or ("localhost" if match["port"] else ""),
-            int(match["port"] or (5671 if is_tls else 5672)),
-            vhost or None,
-            _decode(match["user"] or "guest"),
-            "guest" if match["password"] is None else _decode(match["password"]),
-            options,
-        )
+        return cls(match, options)
 
 
 def _decode(text: str) -> str:
     try:
-        return _ESCAPES.sub(lambda run: bytes.fromhex(run[0].replace("%", "")).decode(), text)
+        return percent_decode(text)
     except UnicodeDecodeError:
         raise ValueError("the percent-encoded parts of a URI must be UTF-8") from None
 
@@ -122,9 +117,8 @@ def list_uris(uris: object) -> list[str]:
 
 def redact_uris(uris: object) -> str:
     """Return one URI or a list of URIs as text, without user names, passwords and queries."""
-    bases = (_QUERY.sub("", uri) for uri in list_uris(uris))
-    # Without an "@", the search would take quadratic time.
-    return ", ".join(_USERINFO.sub("", uri, count=1) if "@" in uri else uri for uri in bases)
+    urls = (SecretUrl(_QUERY.sub("", uri), "path") for uri in list_uris(uris))
+    return ", ".join(str(url).replace(f"{MASK}@", "").removesuffix(f"?{MASK}") for url in urls)
 
 
 def mask_value(value: Any) -> Any:

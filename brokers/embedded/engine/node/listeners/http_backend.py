@@ -20,6 +20,7 @@ import h11
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.system.environment import ConfigError, env
+from brokers.system.secret_url import SecretUrl
 from brokers.system.tls import create_client_context
 
 MAX_RESPONSE_BYTES: Final = 16 * 1024
@@ -98,15 +99,17 @@ class HttpBackend:
     def __init__(self) -> None:
         """Read the settings. Raise ``ConfigError`` if one is unusable."""
         self._urls = {
-            "user": urlsplit(env.MQ_AUTH_HTTP_USER_PATH),
-            "vhost": urlsplit(env.MQ_AUTH_HTTP_VHOST_PATH),
-            "resource": urlsplit(env.MQ_AUTH_HTTP_RESOURCE_PATH),
-            "topic": urlsplit(env.MQ_AUTH_HTTP_TOPIC_PATH),
+            "user": env.MQ_AUTH_HTTP_USER_PATH,
+            "vhost": env.MQ_AUTH_HTTP_VHOST_PATH,
+            "resource": env.MQ_AUTH_HTTP_RESOURCE_PATH,
+            "topic": env.MQ_AUTH_HTTP_TOPIC_PATH,
         }
         self._method = env.MQ_AUTH_HTTP_METHOD.upper()
         self._timeout_s = env.MQ_AUTH_HTTP_REQUEST_TIMEOUT / 1000
         self._connect_timeout_s = env.MQ_AUTH_HTTP_CONNECTION_TIMEOUT / 1000
-        self._tls = _tls_context() if any(url.scheme == "https" for url in self._urls.values()) else None
+        self._tls = (
+            _tls_context() if any(str(url).startswith("https:") for url in self._urls.values()) else None
+        )
         self._server_name = env.MQ_AUTH_HTTP_TLS_SERVER_NAME
         self._cache: ExpiringCache[Verdict] = ExpiringCache(env.MQ_AUTH_CACHE_TTL / 1000)
         self._caches_refusals = env.MQ_AUTH_CACHE_REFUSALS
@@ -145,7 +148,8 @@ class HttpBackend:
             self._cache.store(key, verdict)
         return verdict
 
-    async def _fetch(self, url: SplitResult, query: str) -> bytes:
+    async def _fetch(self, secret_url: SecretUrl, query: str) -> bytes:
+        url = urlsplit(secret_url.reveal())
         host, tls = url.hostname or "", self._tls if url.scheme == "https" else None
         port, server_name = url.port or (443 if tls else 80), (self._server_name or host) if tls else None
         async with asyncio.timeout(self._connect_timeout_s):
