@@ -50,7 +50,7 @@ def read(name: str, text: str) -> object:
         ("MQ_OIDC_ROLES", "cn=ops = operator, b=admin", (("cn=ops", "operator"), ("b", "admin"))),
         ("MQ_METRICS_ALLOWED", "", ()),
         ("MQ_ZONE", "", ""),
-        ("MQ_SMTP_URL", "", None),
+        ("MQ_SMTP_URL", "", SecretUrl()),
         ("MQ_SMTP_URL", "smtp://me%40x:p%3Ass@mail", SecretUrl("smtp://me%40x:p%3Ass@mail")),
         ("MQ_SMTP_URL", "smtps://mail:4650", SecretUrl("smtps://mail:4650")),
         ("MQ_SMTP_URL", "smtp+plain://127.0.0.1", SecretUrl("smtp+plain://127.0.0.1")),
@@ -71,7 +71,7 @@ def test_value_is_parsed(name: str, text: str, value: object) -> None:
         ("MQ_TLS_VERSIONS", "tlsv1.3,sslv3", "a list of tlsv1.2 or tlsv1.3"),
         ("MQ_TRUSTED_PROXIES", "proxy", "a list of IP networks, such as 10.0.0.0/8"),
         ("MQ_OIDC_ROLES", "admin", "a list of key=value pairs"),
-        ("MQ_TRACE_URL", "javascript:{trace_id}", "an HTTP or HTTPS URL that contains {trace_id}"),
+        ("MQ_TRACE_URL", "javascript://{trace_id}", "an HTTP or HTTPS URL that contains {trace_id}"),
     ],
 )
 def test_error_names_the_variable_the_value_and_the_accepted_values(

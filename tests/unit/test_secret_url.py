@@ -18,7 +18,7 @@ from brokers.embedded.supervisor.redaction import redact
 from brokers.system.environment import VARIABLES, env
 from brokers.system.secret_url import SecretUrl
 
-SEPARATORS: Final = (*" /?#@:,'\"%[&\\", "://", "?a=", "@ ", "/ ")
+SEPARATORS: Final = (*" /?#@:,'\"%[&\\", "://", "?a=", "@ ", "/ ", " canary password")
 URLS: Final = (
     *(f"amqp://app:canary{separator}canary@mq/shop" for separator in SEPARATORS),
     "amqp://canary@mq",
@@ -42,7 +42,7 @@ def test_a_url_is_displayed_without_its_secret(text: str) -> None:
 
 @pytest.mark.parametrize("url", URLS)
 def test_an_error_is_displayed_without_the_secret(url: str) -> None:
-    for line in (f"cannot reach {url} again", f'{{bad_uri,"{url}"}}'):
+    for line in (f"cannot reach {url} again", f"{{bad_uri,{json.dumps(url)}}}", f"{url} password 'a@canary'"):
         assert "canary" not in redact_error(line) + redact(line, ())
     with pytest.raises(BackupError) as caught:
         Store(url)

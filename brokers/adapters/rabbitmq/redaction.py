@@ -15,6 +15,7 @@ _CONNECTION_PARAMETERS: Final = re.compile(r"(amqp_params_\w+|\{plain,|\{encrypt
 def redact_error(error: object) -> str:
     """Return an error message of RabbitMQ as one short line without credentials."""
     line = " ".join(str(error or "").split())[: 10 * MAX_ERROR_CHARS]
-    line = redact_urls(line, "path")
     line = line.strip('"') if line.startswith('"') and line.endswith('"') else line
-    return _CONNECTION_PARAMETERS.sub(r"\1…", line)[:MAX_ERROR_CHARS]
+    # The cut can be within a URL's password, which only a later "@" identifies.
+    line = _CONNECTION_PARAMETERS.sub(lambda rest: rest[1] + ("@…" if "@" in rest[0] else "…"), line)
+    return redact_urls(line, "path")[:MAX_ERROR_CHARS]

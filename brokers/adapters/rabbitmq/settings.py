@@ -74,15 +74,15 @@ def _validate_url(text: str, schemes: Collection[str]) -> str:
         parts = urlsplit(text)
         host, _port = parts.hostname, parts.port
     except ValueError:  # Its text can quote a password.
-        raise InvalidSettings(f"invalid URL: {url}") from None
+        raise InvalidSettings("invalid URL: the host or port is malformed") from None
     if parts.username is not None or parts.password is not None:
         # Do not quote the URL, because it contains a password.
         raise InvalidSettings("a URL must not contain a username or password; enter them in their own fields")
     if parts.scheme not in schemes or not host:
         prefixes = " or ".join(f"{scheme}://" for scheme in schemes)
-        raise InvalidSettings(f"{url!r:.200} must start with {prefixes} and include a host")
+        raise InvalidSettings(f"{str(url)!r:.200} must start with {prefixes} and include a host")
     if parts.query or parts.fragment:
         raise InvalidSettings(
-            f"{url!r:.200} must not have a query string or fragment; remove everything from ? or #"
+            f"{str(url)!r:.200} must not have a query string or fragment; remove everything from ? or #"
         )
     return text.rstrip("/")

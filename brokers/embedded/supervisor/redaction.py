@@ -46,11 +46,10 @@ def redact(line: str, secrets: Collection[str]) -> str:
     for secret in sorted(secrets, key=len, reverse=True):
         boundary = r"\b" if len(secret) < MIN_DISTINCT_CHARS and secret.isalnum() else ""
         line = re.sub(boundary + re.escape(secret) + boundary, MASK, line)
-    line = redact_urls(line)
     line = _QUOTED.sub(
         lambda match: match[0] if match["resource"] or match[0] in _SYSTEM_ERRORS else f"'{MASK}'", line
     )
-    line = _UNSAFE_REST.sub(" [omitted]", escape(line))
+    line = _UNSAFE_REST.sub(" [omitted]", escape(redact_urls(line)))
     return _LONG_WORD.sub(lambda word: word[0] if _IDENTIFIER.fullmatch(word[0]) else MASK, line)
 
 

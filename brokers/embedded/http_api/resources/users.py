@@ -134,6 +134,8 @@ def delete_users(request: Request) -> Response:
 @routes.add("GET", "user-limits/{user}")
 def list_user_limits(request: Request, user: str | None = None) -> Response:
     """List the limits of users. Only administrators and monitoring users see those of other users."""
+    if user not in (None, request.user.name) and not request.user.has_tag("monitoring"):
+        return list_response(request, ())  # A 404 would reveal that the user does not exist.
     users = request.definitions("users") if user is None else [request.definition("users", name=user)]
     limits = (
         {"user": row["name"], "value": row["limits"]}

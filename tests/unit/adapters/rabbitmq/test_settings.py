@@ -27,7 +27,7 @@ def test_amqp_addresses_are_optional() -> None:
         ({"urls": []}, "a management API URL is required"),
         ({"urls": "https://mq1"}, "'urls' must be a list"),
         ({"urls": ["mq1:15671"]}, "'mq1:15671' must start with https:// or http://"),
-        ({"urls": ["https://mq1:port"]}, "invalid URL: Port"),
+        ({"urls": ["https://mq1:port"]}, "invalid URL: the host or port"),
         ({"urls": ["https://ann:s3cret@mq1"]}, "a URL must not contain a username or password"),
         ({"urls": ["https://mq1/?a=b"]}, "must not have a query string or fragment"),
         ({"amqp": ["https://mq1"]}, "must start with amqps:// or amqp://"),
