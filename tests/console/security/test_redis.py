@@ -14,6 +14,7 @@ from django.core.cache import cache
 from kombu.exceptions import ContentDisallowed
 from kombu.serialization import loads, prepare_accept_content
 
+from brokers.system.secret_url import SecretUrl
 from mqconsole.accounts.models import CacheEntry
 from mqconsole.celery import app
 
