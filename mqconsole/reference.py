@@ -108,8 +108,8 @@ def generate_control_api() -> Iterator[str]:
             parameters = schemas[command.__name__] if is_parameter else schemas.pop(command.__name__)
             yield from (f"### {command.method} ({command.__name__})", "", parameters["description"], "")
             yield f"- Effect: {command.effect}. Runs on: {command.runs_on}. Timeout: {command.timeout_s:g} s."
-            if command.needs_current_metadata:
-                yield "- Waits for current metadata."
+            if command.works_in_minority:
+                yield "- Works without a majority, on metadata that may be stale."
             if command.event and command.event is not OTHER_CALL:
                 yield f"- Event: {command.event.resource} {command.event.action}."
             if result != {"type": "null"}:

@@ -97,7 +97,8 @@ def test_leaders_are_balanced_manually_and_automatically(cluster: Cluster, adapt
     def move_all_leaders_to_node1() -> None:
         for queue in QUEUES:
             if cluster.leader(queue) != "node1":
-                adapter.transfer_leadership("/", queue, "node1")
+                # As the balancer does it: an operator's transfer would pin the leader.
+                cluster.control.send(TransferLeadership("node1", if_caught_up=True, name=queue))
         cluster.wait_for(lambda: leaders(cluster)["node1"] == 9, "node1 leads all queues")
         cluster.wait_for(
             lambda: nodes.balance().leaders["node1"] == 9, "the balance report shows node1 leading all queues"

@@ -427,9 +427,9 @@ WEBSOCKET_OPERATIONS: Final = (
 HTTP_OPERATIONS: Final = (
     Operation("policy", HTTP, Access.POLICYMAKER, lambda n, _: _policy(f"p{n}", {"max-length": n + 1}),
               max_count=3000, before=(MANY_QUEUES,)),
-    Operation("ttl-large", HTTP, Access.POLICYMAKER, lambda n, _: _policy("p", {"message-ttl": 1}),
+    Operation("drop-large", HTTP, Access.POLICYMAKER, lambda n, _: _policy("p", {"max-length": 0}),
               max_count=1, before=(DEAD_LETTERING, _fill(150, 4 * MIB)), duration_s=2),
-    Operation("ttl-small", HTTP, Access.POLICYMAKER, lambda n, _: _policy("p", {"message-ttl": 1}),
+    Operation("drop-small", HTTP, Access.POLICYMAKER, lambda n, _: _policy("p", {"max-length": 0}),
               max_count=1, before=(DEAD_LETTERING, _fill(50_000, 16))),
     Operation("shovel-unfinished", HTTP, Access.POLICYMAKER,
               lambda n, _: _shovel(n, remote_uri(110 * MIB, 1, False)),

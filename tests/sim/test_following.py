@@ -19,3 +19,8 @@ def test_a_returned_node_regains_leaders_that_never_become_empty() -> None:
 
 def test_a_skew_without_a_fault_moves_no_queue_with_messages() -> None:
     run_module("tests.sim.system.following", "skew")
+
+
+@pytest.mark.extended
+def test_rebalancing_does_not_undo_a_failover() -> None:
+    run_module("tests.sim.system.following", "pin")

@@ -128,6 +128,9 @@ class Soak:
             call("set_policy", {**policy, "vhost": vhost, "definition": history})
         policy["vhost"] = shop.VHOST
         call("set_operator_policy", {**policy, "definition": {"message-ttl": BACKLOG_TTL_MS}})
+        for queue in call("snapshot")["queues"]:  # Earlier messages have no TTL, and would stay at the head.
+            if queue["vhost"] == shop.VHOST and queue["type"] == "quorum":
+                call("purge_queue", {"vhost": shop.VHOST, "name": queue["name"]})
         # Only one policy applies to a queue, and this one has its own.
         policy |= {"name": "soak-shipping", "pattern": f"^{shop.SHIPPING}$", "priority": 1}
         call("set_policy", {**policy, "definition": shop.SHIPPING_POLICY | history})

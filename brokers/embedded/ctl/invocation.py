@@ -245,6 +245,16 @@ class Invocation:
         """Return the cluster snapshot without its queues, which would make health checks expensive."""
         return self.call(api.GetSnapshot(queues=False))
 
+    def require_majority(self) -> None:
+        """Raise ControlError ``no-quorum`` if the node's statistics may lack most of the cluster."""
+        self.call(api.GetClusterInfo())
+
+    def current_snapshot(self) -> api.Snapshot:
+        """Return a snapshot that has every queue. Raises like ``require_majority``."""
+        self.require_majority()
+        self.call(api.SyncQueues())
+        return self.call(api.GetSnapshot())
+
     def find_user(self, name: str) -> User | None:
         return next((user for user in self.call(api.ListUsers()) if user.name == name), None)
 

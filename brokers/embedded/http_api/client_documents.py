@@ -13,11 +13,11 @@ from brokers.embedded.http_api.statistics import with_deliver, with_rates
 
 
 def fetch_clients(
-    cluster: Gateway, command: api.ListClientDetails, *, needs_all_nodes: bool = False
+    cluster: Gateway, command: api.ListClientDetails, *, needs_all_nodes: bool = True
 ) -> list[Row]:
     """Fetch all pages of the connections, channels or consumers that match the filters of ``command``.
 
-    The clients of a node that does not respond are left out, unless ``needs_all_nodes`` makes that an error.
+    A node that does not respond is an error. Without ``needs_all_nodes``, its clients are left out.
     """
     rows: list[Row] = []
     while True:

@@ -45,6 +45,10 @@ class Gateway:
         """
         return self._cache.snapshot(self.call(api.SyncQueues())["sequence"], CALL_TIMEOUT_S)
 
+    def require_majority(self) -> None:
+        """Raise ControlError ``no-quorum`` in a minority. Only health checks need this: other logins check it."""
+        self.call(api.GetClusterInfo())
+
     def history(self) -> LengthHistory:
         """Return the recent samples of all queues, and start collecting them if necessary."""
         return self._cache.history()

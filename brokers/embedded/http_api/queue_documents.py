@@ -77,8 +77,12 @@ def queue_document(row: Row, statistics: QueueStatistics | None) -> dict[str, An
     # As in RabbitMQ, the counts of an unavailable queue are omitted if they are unknown. They are not 0.
     if statistics is not None and row["messages"] is not None:
         document |= statistics.lengths([row]) | storage_fields(row)
-        document["consumers"], document["message_bytes"] = row["consumers"], row["bytes"]
-        document["consumer_capacity"] = document["consumer_utilisation"] = row["consumer_utilisation"] or 0
+        document["message_bytes"] = row["bytes"]
+        if row["leader"]:
+            document["consumers"] = row["consumers"]
+            document["consumer_capacity"] = document["consumer_utilisation"] = (
+                row["consumer_utilisation"] or 0
+            )
         if any(row["counts"].values()):
             document["message_stats"] = statistics.message_stats(row)
         if duplicate_count := row["counts"].get("deduplicated"):

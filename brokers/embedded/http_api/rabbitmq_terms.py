@@ -39,6 +39,9 @@ def replica_status(queue: Mapping[str, Any]) -> list[dict[str, Any]]:
             "Membership": "promotable" if replica["role"] == "learner" else "voter",
             "Term": queue["term"],
         }
+        # Until a leader has reported, only the nodes are known.
+        if queue["term"] or replica["role"] != "follower"
+        else {**dict.fromkeys(REPLICA_COLUMNS, "unknown"), "Node Name": replica["node"]}
         for replica in queue["replicas"]
     ]
 

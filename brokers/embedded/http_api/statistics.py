@@ -72,6 +72,11 @@ class QueueStatistics:
     def lengths(self, rows: Collection[Row]) -> dict[str, Any]:
         """Return the summed lengths of queues. As in RabbitMQ, the rates are 0 until there is an older sample."""
         current, keys = _sum(map(QueueSample.from_row, rows)), _keys(rows)
+        # A new queue is briefly "electing". That alone must not hide a backlog from monitoring.
+        if any(
+            row["messages"] is None and (row["state"] != "electing" or not current.messages) for row in rows
+        ):
+            return {}
         before, seconds = current, 1.0
         if self._baseline is not None:
             before, seconds = _sum_of(self._baseline[1], keys), self._now - self._baseline[0]

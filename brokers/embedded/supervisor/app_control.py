@@ -472,6 +472,8 @@ def _find_messages(config: ClusterConfig, is_final: bool) -> str:
 
 
 def _scan_queues(control: ControlClient) -> str:
+    delayed_exchanges = control.send(api.BackupDelayed())  # First, because it confirms the node's metadata.
+    control.send(api.SyncQueues())
     snapshot = control.send(api.GetSnapshot())
     if any(node["state"] not in ("running", "draining") for node in snapshot["nodes"]):
         raise protocol.unavailable("the node is still starting")
@@ -482,7 +484,7 @@ def _scan_queues(control: ControlClient) -> str:
             and control.send(api.GetQueueAtLeader(vhost=vhost, name=name))["messages"] != 0
         ):
             return f"holds messages in queue {name!r} of vhost {vhost!r}"
-    for exchange in control.send(api.BackupDelayed()):
+    for exchange in delayed_exchanges:
         if control.send(api.CountWaiting(vhost=exchange.vhost, name=exchange.name)).messages:
             return f"holds messages in delayed exchange {exchange.name!r} of vhost {exchange.vhost!r}"
     return ""

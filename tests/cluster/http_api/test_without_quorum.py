@@ -22,7 +22,17 @@ FAILING_CHECKS = (
     *("is-in-service", "ready-to-serve-clients", "virtual-hosts", "metadata-store/initialized"),
     "quorum-queues-without-elected-leaders/all-vhosts",
 )
-READS = ("overview", "nodes", "queues", "queues/%2F/orders", "exchanges", "users", "vhosts", "definitions")
+READS = (
+    "overview",
+    "nodes",
+    "queues",
+    "queues/%2F/orders",
+    "exchanges",
+    "users",
+    "vhosts",
+    "definitions",
+    "health/checks/alarms",
+)
 
 
 def test_only_health_checks_are_answered(make_cluster: Callable[..., Cluster]) -> None:
@@ -40,7 +50,7 @@ def test_only_health_checks_are_answered(make_cluster: Callable[..., Cluster]) -
             response = request.result()
             assert response.status_code == 503
             assert "cannot reach a majority" in response.json()["reason"]
-        assert [vhost["name"] for vhost in cluster.control.call("list_vhosts")] == ["/"]
+        assert list(cluster.control.call("overview")["exchanges"]) == ["/"]
         assert api.get("health/checks/local-alarms").status_code == 200
         assert api.get("health/checks/local-alarms", auth=("guest", "wrong")).status_code == 401
         assert api.get("health/checks/virtual-hosts").json()["virtual-hosts"] == []

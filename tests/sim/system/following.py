@@ -127,9 +127,30 @@ async def keep_backlogs_of_a_skewed_cluster(world: World) -> None:
     await asyncio.sleep(35)
     for queue, leader in find_leaders(world).items():
         if leader != "node1":
-            await world.call("transfer_leadership", {"vhost": "/", "name": queue, "target": "node1"})
+            await world.call("transfer_leadership", {"name": queue, "target": "node1", "if_caught_up": True})
     await asyncio.sleep(5)
     assert set(find_leaders(world).values()) == {"node1"}
+
+
+async def keep_chosen_leaders(world: World) -> None:
+    """Check that an operator's transfers outlast the restarts of other nodes, but not that of the chosen one."""
+    from tests.sim.system.clients import Client
+
+    client = await Client.connect(world.config.node("node1").amqp)
+    chosen = next(name for name, node in world.nodes.items() if not node.replication.multi.is_leader(0))
+    for queue in IDLE_QUEUES:
+        await client.declare(queue, {"x-queue-leader-locator": "balanced"})
+    await asyncio.sleep(1)
+    pinned = {queue: chosen for queue, leader in find_leaders(world).items() if leader != chosen}
+    for queue in pinned:
+        await world.call("transfer_leadership", {"name": queue, "target": chosen})
+    for name in sorted(world.names, key=lambda name: name == chosen):
+        assert pinned.items() <= find_leaders(world).items(), f"undone before {name} restarted"
+        world.kill(name)
+        await asyncio.sleep(3)
+        world.start(name)
+        await asyncio.sleep(40)
+    assert sorted(find_leaders(world).values()) == world.names
 
 
 async def run(world: World, scenario: str) -> None:
@@ -140,6 +161,7 @@ async def run(world: World, scenario: str) -> None:
     scenarios = {
         "follow": follow_publishers,
         "rebalance": rebalance_refusing_queues,
+        "pin": keep_chosen_leaders,
         "skew": keep_backlogs_of_a_skewed_cluster,
     }
     await scenarios[scenario](world)

@@ -10,7 +10,7 @@ from brokers.embedded.ctl.invocation import Invocation, Row
 from brokers.embedded.ctl.output import FieldTable, Message, Table
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api, protocol
-from brokers.embedded.engine.control.listing import ALL, Query, all_rows
+from brokers.embedded.engine.control.listing import ALL, Listing, Query, all_rows
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import AMQP_0_9_1, Channel, Connection, protocol_term
 
@@ -24,8 +24,16 @@ _UNREPORTED_CONNECTION_COLUMNS: Final = (
 )
 
 
+def _read_page(cli: Invocation, command: api.Command[Listing[api.Result]]) -> Listing[api.Result]:
+    if (page := cli.call(command)).silent:
+        raise protocol.timed_out(f"{', '.join(page.silent)} did not list its clients; try again")
+    return page
+
+
 def _read_connections(cli: Invocation, query: Query) -> list[Connection]:
-    return all_rows(lambda page: cli.call(api.ListConnections(page)), query)
+    if not query.node:
+        cli.require_majority()
+    return all_rows(lambda page: _read_page(cli, api.ListConnections(page)), query)
 
 
 def _connection_pid(connection_id: str) -> str:
@@ -82,6 +90,7 @@ def list_channels(cli: Invocation) -> Table:
         "global_prefetch_count messages_uncommitted acks_uncommitted",
     )
     cli.announce("Listing channels ...")
+    cli.require_majority()
     return Table(
         columns,
         [
@@ -97,7 +106,7 @@ def list_channels(cli: Invocation) -> Table:
                 "prefetch_count": channel.prefetch,
                 "global_prefetch_count": channel.shared_prefetch,
             }
-            for channel in all_rows(lambda page: cli.call(api.ListChannels(page)))
+            for channel in all_rows(lambda page: _read_page(cli, api.ListChannels(page)))
         ],
     )
 
@@ -123,7 +132,7 @@ def list_consumers(cli: Invocation) -> Table:
                 "activity_status": "up" if consumer.active else "waiting",
                 "arguments": FieldTable({"x-priority": consumer.priority} if consumer.priority else {}),
             }
-            for consumer in all_rows(lambda page: cli.call(api.ListConsumers(page)), query)
+            for consumer in all_rows(lambda page: _read_page(cli, api.ListConsumers(page)), query)
         ],
     )
 

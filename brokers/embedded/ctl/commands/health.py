@@ -174,6 +174,8 @@ def _read_alarms(cli: Invocation) -> tuple[str, Row]:
     status = cli.cluster_status()
     local = alarm_lines(cli, [own_row(status)])
     remote = alarm_lines(cli, (node for node in status["nodes"] if node["name"] != cli.node.name))
+    if not (local or remote):
+        cli.require_majority()
     details = {"local": local, "global": remote, "message": f"Node {cli.node_name} reported alarms"}
     return "\n".join(local + remote), details
 

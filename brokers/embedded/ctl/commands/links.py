@@ -33,6 +33,7 @@ _COLUMN_BY_FIELD: Final = {
 
 
 def _links(cli: Invocation, *kinds: str) -> list[Row]:
+    cli.require_majority()
     rows = cli.names.present([link_document(row) for row in cli.call(api.ListLinks()) if row.kind in kinds])
     return [{_COLUMN_BY_FIELD.get(key, key): value for key, value in row.items()} for row in rows]
 

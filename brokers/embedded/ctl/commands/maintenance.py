@@ -10,6 +10,8 @@ from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import Message, Table
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.protocol import NO_QUORUM, ControlError
+from brokers.embedded.engine.control.rows import application_queues
 from brokers.embedded.http_api.rabbitmq_terms import REPLICA_COLUMNS, replica_status
 
 _SINGLE_NODE_MESSAGE: Final = "seems to be the only one in a single node cluster"
@@ -17,16 +19,21 @@ _SINGLE_NODE_MESSAGE: Final = "seems to be the only one in a single node cluster
 
 def _find_critical_groups(cli: Invocation) -> list[str]:
     """Describe the queues, and the metadata, that would lose their quorum if the node stopped."""
-    snapshot, name = cli.call(api.GetSnapshot()), cli.node.name
-    vhosts = {vhost.name for vhost in cli.call(api.ListVhosts())}
+    try:
+        snapshot, name = cli.current_snapshot(), cli.node.name
+    except ControlError as error:
+        if error.code != NO_QUORUM:
+            raise
+        return ["the cluster metadata"]
     up = {node["name"] for node in snapshot["nodes"] if node["state"] != "down"}
     groups = {"the cluster metadata": {voter: voter in up for voter in snapshot["metadata"]["voters"]}}
-    for queue in snapshot["queues"]:
-        if queue["type"] == "quorum" and queue["vhost"] in vhosts:
+    for queue in application_queues(snapshot):
+        if queue["type"] == "quorum":
             groups[f"queue '{queue['name']}' in vhost '{queue['vhost']}'"] = {
                 replica["node"]: replica["node"] in up and replica["role"] in ("leader", "follower")
                 for replica in queue["replicas"]
-                if replica["role"] != "learner"
+                # Only a leader knows whether the other replicas work.
+                if replica["role"] != "learner" and (queue["leader"] or replica["node"] == name)
             }
     return [
         label

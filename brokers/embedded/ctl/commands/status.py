@@ -14,12 +14,12 @@ from brokers.embedded.ctl.commands.health import (
     report_wait_for_peers,
 )
 from brokers.embedded.ctl.errors import invalid_arguments
-from brokers.embedded.ctl.invocation import Invocation
+from brokers.embedded.ctl.invocation import Invocation, Row
 from brokers.embedded.ctl.listeners import read_listeners
 from brokers.embedded.ctl.output import Message, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine import PRODUCT_NAME, RABBITMQ_VERSION, __version__
-from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control import api, protocol
 from brokers.embedded.engine.plugins import active_plugins
 from brokers.embedded.http_api.rabbitmq_terms import MEMORY_CATEGORIES
 
@@ -75,6 +75,19 @@ def server_version(cli: Invocation) -> Message:
     return Message(RABBITMQ_VERSION, {"result": "ok", "value": RABBITMQ_VERSION})
 
 
+def _count_objects(cli: Invocation, node: Row) -> tuple[int | None, int | None]:
+    """Return the numbers of queues and virtual hosts, which are unknown without a majority."""
+    if node["state"] == "starting" or node.get("isolated"):
+        return None, None  # A liveness probe must not wait for the majority.
+    try:
+        vhosts = cli.call(api.ListVhosts())
+    except protocol.ControlError as error:
+        if error.code != protocol.NO_QUORUM:
+            raise
+        return None, None
+    return sum(vhost.queues for vhost in vhosts), len(vhosts)
+
+
 @commands.add("status", "[--unit <unit>]")
 def status(cli: Invocation) -> Message:
     """Show the node's version, alarms, resource usage and listeners."""
@@ -82,8 +95,8 @@ def status(cli: Invocation) -> Message:
         return waiting
     size = _size_formatter(cli)
     cli.announce(f"Status of node {cli.node_name} ...")
-    node, vhosts, listeners = own_row(cli.cluster_status()), cli.call(api.ListVhosts()), read_listeners(cli)
-    is_drained, queue_count = node["state"] == "draining", sum(vhost.queues for vhost in vhosts)
+    node, listeners = own_row(cli.cluster_status()), read_listeners(cli)
+    is_drained, (queue_count, vhost_count) = node["state"] == "draining", _count_objects(cli, node)
     plugins = active_plugins(listener.protocol for listener in listeners)
     watermark = size(node["memory_limit"])
     data_directory = str(cli.config.data_dir(node["name"]))
@@ -113,8 +126,8 @@ def status(cli: Invocation) -> Message:
         ],
         "Totals": [
             f"Connection count: {node['connections']}",
-            f"Queue count: {queue_count}",
-            f"Virtual host count: {len(vhosts)}",
+            f"Queue count: {'unknown' if queue_count is None else queue_count}",
+            f"Virtual host count: {'unknown' if vhost_count is None else vhost_count}",
         ],
         "Listeners": [str(listener) for listener in listeners],
     }
@@ -138,7 +151,7 @@ def status(cli: Invocation) -> Message:
         "totals": {
             "connection_count": node["connections"],
             "queue_count": queue_count,
-            "virtual_host_count": len(vhosts),
+            "virtual_host_count": vhost_count,
         },
         "listeners": [listener.as_json() for listener in listeners],
     }

@@ -31,7 +31,7 @@ def _read_queues(cli: Invocation) -> list[Row]:
     # The snapshot also has the queues of the console's own virtual host, which list_vhosts omits.
     if cli.find_vhost(cli.vhost) is None:
         return []
-    return [queue for queue in cli.call(api.GetSnapshot())["queues"] if queue["vhost"] == cli.vhost]
+    return [queue for queue in cli.current_snapshot()["queues"] if queue["vhost"] == cli.vhost]
 
 
 @commands.add("list_queues", "[--vhost <vhost>] [--online] [--offline] [--local] [<column> ...]")
@@ -59,6 +59,7 @@ def _queue_row(queue: Row) -> Row:
         "messages_ready": queue["ready"],
         "messages_unacknowledged": queue["unacked"],
         "message_bytes": queue["bytes"],
+        "consumers": queue["consumers"] if queue["leader"] else None,
         "consumer_capacity": queue["consumer_utilisation"],
         "state": _QUEUE_STATES.get(queue["state"], "down"),
     }

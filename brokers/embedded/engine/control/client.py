@@ -17,9 +17,10 @@ from typing import Any, Final, NamedTuple, Self
 from brokers.embedded.engine import machine_keys, resolver
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import auth
-from brokers.embedded.engine.control.api import READ_TIMEOUT_S, Command, Result, is_retryable
+from brokers.embedded.engine.control.api import COMMANDS, READ_TIMEOUT_S, Command, Result, is_retryable
 from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
+    NO_QUORUM,
     OUTCOME_UNKNOWN,
     UNAVAILABLE,
     WATCH,
@@ -198,7 +199,7 @@ class ControlClient:
     ) -> Any:
         """Call ``method`` on ``node``, or on the first node that responds within ``timeout`` seconds.
 
-        The parameters and the result are plain JSON.
+        The parameters and the result are plain JSON. A read continues at the next node after ``no-quorum``.
         With ``skip_unavailable``, a node that responds with ``unavailable`` counts as one that does not respond.
 
         Raises:
@@ -206,6 +207,7 @@ class ControlClient:
                 ``outcome-unknown`` if a node failed after a non-idempotent call was sent.
         """
         failures: list[NodeUnreachable] = []
+        refusal: ControlError | None = None
         for endpoint in self._nodes.candidates(node):
             try:
                 result = self._call(endpoint, method, params or {}, timeout)
@@ -214,13 +216,16 @@ class ControlClient:
                 if failure.sent and not is_retryable(method):
                     break
             except ControlError as error:
+                if error.code == NO_QUORUM and method in COMMANDS and COMMANDS[method].effect == "read":
+                    refusal = refusal or error
+                    continue
                 if not (skip_unavailable and error.code == UNAVAILABLE):
                     raise
                 failures.append(NodeUnreachable(endpoint, error.text, sent=False))
             else:
                 self._nodes.prefer(endpoint)
                 return result
-        raise no_response_error(method, failures)
+        raise refusal or no_response_error(method, failures)
 
     def watch_node(self, node: str, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the snapshot and the changes of ``node`` until it shuts down, without failover.

@@ -26,6 +26,7 @@ class TextCode(StrEnum):
     DELAYED_EXCHANGE_NOT_FOUND = "delayed-exchange-not-found"
     CONNECTION_NOT_FOUND = "connection-not-found"
     NO_LEADER = "no-leader"
+    NO_MAJORITY = "no-majority"
     NOT_LEADER = "not-leader"
     NO_LONGER_LEADER = "no-longer-leader"
     ALREADY_LEADER = "already-leader"
@@ -68,6 +69,9 @@ TEMPLATES: Final[Mapping[str, str]] = {
     ),
     TextCode.CONNECTION_NOT_FOUND: gettext_noop("connection %(name)s not found"),
     TextCode.NO_LEADER: gettext_noop("queue %(name)s has no reachable leader; try again later"),
+    TextCode.NO_MAJORITY: gettext_noop(
+        "%(node)s cannot reach a majority of the cluster, so its data may be outdated; check the other nodes"
+    ),
     TextCode.NOT_LEADER: gettext_noop("%(node)s is not the leader of queue %(name)s"),
     TextCode.NO_LONGER_LEADER: gettext_noop("%(node)s is no longer the leader of queue %(name)s"),
     TextCode.ALREADY_LEADER: gettext_noop("%(node)s is already the leader of queue %(name)s"),

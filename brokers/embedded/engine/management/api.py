@@ -191,6 +191,10 @@ class NodeApi(ManagementApi):
         started_at = self._scheduler.now()
         try:
             self._replication.multi.transfer(info.group, best.node)
+            if (
+                not command.if_caught_up
+            ):  # An operator's choice. The balancer must know before it sees the result.
+                self._nodes.balancer.pin(info.group, best.node)
             if command.if_empty:
                 self._queues.leaders.suspend(queue.replica)  # It must accept nothing more.
             self._scheduler.wake()
@@ -212,8 +216,6 @@ class NodeApi(ManagementApi):
             self._queues.on_hello.pop(info.group, None)
         unavailable_ms = round((self._scheduler.now() - started_at) * 1000, 1)
         send_notice(self._peers, [leader], Notice(transfer=(info.group, unavailable_ms)))
-        if not command.if_caught_up:  # The balancer must not undo a user's choice.
-            self._nodes.balancer.hold(info.group)
         self._peers.flush()
         return {
             "from": self._local.me.name,
@@ -275,7 +277,7 @@ class NodeApi(ManagementApi):
                 self._machines.on_members(notice.members)
             elif notice.is_removed:
                 self._machines.on_removed()
-            elif notice.preferences or notice.held:
+            elif notice.preferences or notice.held or notice.pinned:
                 self._nodes.balancer.on_notice(notice)
             else:
                 self.view.on_notice(node, notice)

@@ -19,8 +19,6 @@ from brokers.system.environment import env
 
 MAX_CONCURRENT_VHOST_CHECKS: Final = 8
 VHOST_CHECKS_TIMEOUT_S: Final = 10.0
-LEASE_TIMEOUT_S: Final = 3.0
-"""The time that a login waits for a majority, so that a short pause of a node fails no request."""
 
 
 @dataclass(slots=True)
@@ -93,12 +91,9 @@ class AuthenticationApi(ManagementApi):
             raise access_refused("the user's password, tags or permissions were revoked during the request")
 
     async def _await_current_users(self) -> None:
-        if self._lease.is_current():
-            return
         try:
-            async with asyncio.timeout(LEASE_TIMEOUT_S):
-                await self._committer.await_current_metadata()
-        except (ControlError, TimeoutError) as error:
+            await self._await_majority(api.Authenticate)
+        except ControlError as error:
             raise unavailable(
                 f"{self._local.me.name} cannot reach a majority, so its users may be outdated; try another node"
             ) from error

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import (
+    NOT_FOUND,
     ControlError,
     Params,
     access_refused,
@@ -84,9 +85,30 @@ class ManagementApi(Component, Api):
     """
 
     async def _dispatch(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
-        if command.needs_current_metadata:
+        if command.effect == "read" and not command.works_in_minority:
+            await self._await_majority(type(command))
+        elif command.needs_topology_lease:
             waiting_since.set(self._scheduler.now())
             await self._committer.await_current_metadata()
+        elif isinstance(command, api.VhostCommand) and not self._lease.is_current():
+            try:
+                return await self._route(command, params, handler)
+            except ControlError as error:
+                if error.code != NOT_FOUND:
+                    raise
+            # Only current metadata proves that an object does not exist.
+            await self._await_majority(type(command))
+        return await self._route(command, params, handler)
+
+    async def _await_majority(self, command: type[api.Command[Any]]) -> None:
+        """Wait until a majority has confirmed this node's metadata. Raises ControlError ``no-quorum``."""
+        deadline = self._scheduler.now() + command.MAJORITY_TIMEOUT_S
+        while not (self._lease.is_valid() if command.needs_topology_lease else self._lease.is_current()):
+            if self._scheduler.now() >= deadline:
+                raise no_quorum(coded_text(TextCode.NO_MAJORITY, node=self._local.me.name))
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _route(self, command: api.Command[Any], params: Params, handler: Handler) -> object:
         if command.runs_on == "queue leader" and isinstance(command, api.QueueCommand):
             return await self._run_at_leader(command, params, handler)
         return await super()._dispatch(command, params, handler)

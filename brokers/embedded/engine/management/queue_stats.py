@@ -590,7 +590,7 @@ def leaderless_row(
         oldest_age=None,
         **QueueHistograms().row_fields(0.0),
     )
-    # Messages may have arrived after the last report, so only a brief election may leave a count of 0.
-    if last is None or (state != "electing" and not last["messages"]):
+    # Messages may have arrived after the last report, so a count of 0 is no longer known.
+    if last is None or not last["messages"]:
         current |= dict.fromkeys(("messages", "ready", "unacked", "bytes"))
     return {**EMPTY_ROW, **(last or {}), **current, "rates": EMPTY_ROW["rates"]}

@@ -19,6 +19,7 @@ from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.core.queue import salvage
 from brokers.embedded.engine.core.queue.entries import EntryMessages
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue.ttl_history import add_period
 from brokers.embedded.engine.core.raft.group import REBUILD_TERM_GAP
 from brokers.embedded.engine.core.raft.records import KIND_DATA, KIND_NOOP, Entry, Snapshot, UnreadableRecord
 from brokers.embedded.engine.core.raft.types import Membership
@@ -199,6 +200,9 @@ class SalvageApi(ManagementApi):
             )
             if old is not None:
                 state.gate, state.jumps = old.gate, old.jumps if plan.is_exact else []
+                if old.ttls:  # The messages get new positions, and none of them may expire early.
+                    periods = add_period(old.ttls, old.next_position, old.ttls[-1][1], old.settled)
+                    state.ttls = [(0, max(ttl for _, ttl in periods))]
             try:
                 snapshot = await self._copy(group, term, plan, state)
             except Exception as error:

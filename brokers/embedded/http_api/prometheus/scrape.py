@@ -92,6 +92,10 @@ class NodeExporter(Exporter):
         self._led_queues = [
             Queue.from_row(row) for row in application_queues(snapshot) if row["leader"] == gateway.node
         ]
+        self._has_uncounted_queues = not self._node.running or any(
+            row["leader"] is None and (row["state"] != "electing" or not self._led_queues)
+            for row in application_queues(snapshot)
+        )
 
     def add_aggregated(self) -> None:
         super().add_aggregated()
@@ -146,7 +150,8 @@ class NodeExporter(Exporter):
         site = self._gateway.call(api.StandbyStatus())
         self._exposition.add(CONSOLE_PREFIX, ROLE_METRICS, [(site.role, {})])
         self._exposition.add(CONSOLE_PREFIX, SITE_METRICS, [(site, {})])
-        add_link_counts(self._exposition, self._links)
+        if self._node.running:
+            add_link_counts(self._exposition, self._links)
 
     @cached_property
     def _links(self) -> list[LinkRow]:
@@ -162,6 +167,8 @@ class NodeExporter(Exporter):
         return [(self._node, {})]
 
     def _queues_by_leader(self) -> Labeled[Collection[Queue]]:
+        if self._has_uncounted_queues and not any(queue.messages for queue in self._led_queues):
+            return []  # No node exports a queue without a leader, so the cluster would appear to be empty.
         return [(self._led_queues, {})]
 
     def _queues(self) -> Labeled[Queue]:

@@ -68,9 +68,7 @@ def list_user_connections(request: Request, user: str) -> Response:
 def close_user_connections(request: Request, user: str) -> Response:
     """Close all connections of a user."""
     _require_user_or_tag(request, user, "administrator")
-    for row in fetch_clients(
-        request.cluster, api.ListClientDetails("connections", user=user), needs_all_nodes=True
-    ):
+    for row in fetch_clients(request.cluster, api.ListClientDetails("connections", user=user)):
         if row["user"] == user:
             _close(request, row)
     return NO_CONTENT

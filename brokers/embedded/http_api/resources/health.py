@@ -45,6 +45,8 @@ def check_alarms(request: Request) -> Response:
     nodes = request.cluster.call(api.GetOverview())["nodes"]
     if any(node.get("awaits_standby") for node in nodes) and not any(node["alarms"] for node in nodes):
         return _failed(SITE_HELD, alarms=[])
+    if not any(node["alarms"] for node in nodes):
+        request.cluster.require_majority()
     return _check_alarms(nodes, "in the cluster")
 
 
@@ -232,8 +234,8 @@ def _queue_references(request: Request, rows: list[Row]) -> list[dict[str, Any]]
     ]
 
 
-def _is_critical(node: str, members: list[str], online: list[str]) -> bool:
-    return node in online and len(online) - 1 <= len(members) // 2
+def _is_critical(node: str, members: list[str], online: list[str], leader: str | None) -> bool:
+    return node in online and (leader is None or len(online) - 1 <= len(members) // 2)
 
 
 @routes.add("GET", "health/checks/node-is-quorum-critical")
@@ -242,7 +244,9 @@ def check_quorum_critical(request: Request) -> Response:
     snapshot, name = request.cluster.snapshot(), request.cluster.node
     if len(snapshot["nodes"]) == 1:
         return _passed(reason="single node cluster")
-    if critical := [row for row in replicated_queues(snapshot) if _is_critical(name, *voters(row))]:
+    if critical := [
+        row for row in replicated_queues(snapshot) if _is_critical(name, *voters(row), row["leader"])
+    ]:
         return _failed(
             "There are quorum queues that would lose their quorum if the target node is shut down",
             queues=_queue_references(request, critical),
@@ -251,8 +255,9 @@ def check_quorum_critical(request: Request) -> Response:
     online = [
         node["name"] for node in snapshot["nodes"] if node["name"] in members and node["state"] != "down"
     ]
-    if _is_critical(name, members, online):
+    if _is_critical(name, members, online, snapshot["metadata"]["leader"]):
         return _failed("The metadata store would lose its quorum if the target node is shut down", queues=[])
+    request.cluster.require_majority()
     return _passed()
 
 
@@ -273,4 +278,5 @@ def check_leaders(request: Request, vhost: str | None = None, pattern: str = "")
         return _failed(
             "Detected quorum queues without an elected leader", queues=_queue_references(request, leaderless)
         )
+    request.cluster.require_majority()
     return _passed()

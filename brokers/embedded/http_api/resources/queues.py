@@ -100,7 +100,11 @@ def _document(request: Request, row: Row, statistics: QueueStatistics | None) ->
 def _client_details(request: Request, row: Row) -> dict[str, Any]:
     cluster = request.cluster
     consumers = (
-        fetch_clients(cluster, api.ListClientDetails("consumers", vhost=row["vhost"], queue=row["name"]))
+        fetch_clients(
+            cluster,
+            api.ListClientDetails("consumers", vhost=row["vhost"], queue=row["name"]),
+            needs_all_nodes=False,
+        )
         if row["consumers"]
         else []
     )
@@ -117,6 +121,8 @@ def _client_details(request: Request, row: Row) -> dict[str, Any]:
         "deliveries": [],
     }
     if owner := declaration(row).get("owner"):
-        for connection in fetch_clients(cluster, api.ListClientDetails("connections", id=owner)):
+        for connection in fetch_clients(
+            cluster, api.ListClientDetails("connections", id=owner), needs_all_nodes=False
+        ):
             document["owner_pid_details"] = connection_details(connection)
     return document

@@ -260,7 +260,7 @@ class BaseQueuePage(Page):
             "title": self.title,
             "tab": self.tab,
             "queue": queue,
-            "missing": queue is None and state.connection_error is None,
+            "missing": queue is None and state.has_quorum,
             "restrictions": [
                 item
                 for item in list_restrictions(state.nodes.copy().values())

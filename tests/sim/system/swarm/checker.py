@@ -211,7 +211,11 @@ class Checker:
         failures = self.histories[queue.name].abrupt_closes + sum(
             item.time <= by and (item.reply == "requeue" or not item.is_node_lost) for item in deliveries
         )
-        ttls = self._list_limits(queue, "message-ttl", message.sent, end)
+        # A message keeps the TTL that the queue had when it arrived.
+        arrived_by = (
+            end if message.channel is None or message.count_hops(queue) else min(end, message.confirmed)
+        )
+        ttls = [(ttl, end) for ttl, _ in self._list_limits(queue, "message-ttl", message.sent, arrived_by)]
         if message.ttl_ms < inf and not any(item.name.startswith("dead-") for item in message.paths[queue]):
             ttls.append((message.ttl_ms, end))
         now = self._get_time()

@@ -40,7 +40,11 @@ def test_every_command_has_a_handler_with_the_declared_types() -> None:
         command, hints = api.COMMANDS[method], get_type_hints(handler)
         assert (hints["command"], hints["return"]) == (command, command.result_type), method
         assert ("queue" in hints) == (command.runs_on == "queue leader"), method
-        if "queue" in hints or command.needs_current_metadata:
+        if (
+            "queue" in hints
+            or command.needs_topology_lease
+            or (command.effect == "read" and not command.works_in_minority)
+        ):
             assert issubclass(group, ManagementApi), method
 
 

@@ -444,3 +444,19 @@ def test_unavailable_node_is_skipped_only_on_request(monkeypatch: pytest.MonkeyP
             assert (await control.call_async("ping", skip_unavailable=True))["node"] == "node2"
 
     run(scenario())
+
+
+def test_only_a_read_skips_a_node_in_a_minority(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(method: str, params: object) -> None:
+        raise ControlError("no-quorum", "no majority")
+
+    async def scenario() -> None:
+        async with RunningServer("node1") as isolated, RunningServer("node2") as serving:
+            monkeypatch.setattr(isolated.api, "call", refuse)
+            control = ThreadedClient([isolated.endpoint, serving.endpoint], SECRET)
+            for method, node in (("purge_queue", None), ("ping", "node1")):
+                with pytest.raises(ControlError, match="no-quorum"):
+                    await control.call_async(method, node=node)
+            assert (await control.call_async("ping"))["node"] == "node2"
+
+    run(scenario())

@@ -122,6 +122,7 @@ def test_only_read_only_calls_are_retried_on_the_next_leader(
             scheduler=SimpleNamespace(now=lambda: 0.0),
             peers=peers,
             calls=node_calls,
+            lease=SimpleNamespace(is_current=lambda: True),
             queues=queues,
         )
         pending_call = asyncio.ensure_future(handlers.methods[method](params))

@@ -88,6 +88,32 @@ def test_requests_that_need_the_leader_fail_without_a_404(
     run(scenario)
 
 
+def test_only_status_reads_work_without_a_majority(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(broker: Broker) -> None:
+        await fill(broker)
+        with monkeypatch.context() as patch:
+            patch.setattr("brokers.embedded.engine.control.api.Command.MAJORITY_TIMEOUT_S", 0)
+            patch.setattr("brokers.embedded.engine.core.lease.TopologyLease.is_current", lambda lease: False)
+            for method in ("list_users", "list_bindings", "queue_at_leader", "queue", "transfer_leadership"):
+                with pytest.raises(ControlError, match="cannot reach a majority") as raised:
+                    await broker.call(method, name="unknown")
+                assert raised.value.code == NO_QUORUM
+            for method in ("snapshot", "overview", "list_connections", "queue"):
+                await broker.call(method, name="q")
+
+    run(scenario)
+
+
+def test_a_new_ttl_policy_spares_the_backlog(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await fill(broker)
+        await broker.call("set_policy", name="p", pattern="q", definition={"message-ttl": 0})
+        client.send(DECLARE)
+        assert (await client.expect(m.QueueDeclareOk)).message_count == 3
+
+    run(scenario)
+
+
 def test_an_operator_must_force_the_deletion_which_is_logged(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,6 +13,7 @@ from brokers.embedded.engine.core.queue.entries import EntryMessages
 from brokers.embedded.engine.core.queue.intervals import to_runs
 from brokers.embedded.engine.core.queue.settings import QueueSettings, resolve_settings
 from brokers.embedded.engine.core.queue.state import QueueState
+from brokers.embedded.engine.core.queue.ttl_history import MAX_TTL_PERIODS
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER, PendingDeadLetter
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -25,6 +26,8 @@ DLX = {"x-dead-letter-exchange": "dlx"}
 
 class Queue:
     """A queue and its leader. Proposals commit immediately. ``now`` is the wall clock in milliseconds."""
+
+    can_record_ttl = False
 
     def __init__(self, **arguments: object) -> None:
         self.now = 1_000_000
@@ -49,6 +52,7 @@ class Queue:
         self.index += 1
         self.state.apply_term_start(self.index)
         self.leader = QueueLeader(1, self.term, self.state, [], self.read, self.settings, self.now)
+        self.leader.limits.can_record_ttl = lambda: self.can_record_ttl
         self.run_until_idle()
 
     def read(self, index: int) -> EntryMessages:
@@ -246,6 +250,46 @@ def test_per_message_expiration_survives_a_snapshot() -> None:
     queue.fail_over()
     queue.wait(100)
     assert queue.state.messages == 0
+
+
+def set_ttl(queue: Queue, ttl: int | None) -> None:
+    queue.settings = QueueSettings(ttl=ttl)
+    queue.leader.limits.configure(queue.settings)
+
+
+@pytest.mark.parametrize("expiration", [None, "9000"])
+@pytest.mark.parametrize("situation", ["same leader", "lost leader", "after an upgrade"])
+@pytest.mark.parametrize(
+    ("before", "after", "delivered"), [(None, 100, [0]), (5000, 0, [0]), (100, None, [1]), (100, 5000, [1])]
+)
+def test_a_message_keeps_the_ttl_with_which_it_arrived(
+    before: int | None, after: int | None, delivered: list[int], situation: str, expiration: str | None
+) -> None:
+    queue = Queue()
+    queue.can_record_ttl = situation != "after an upgrade"
+    set_ttl(queue, before)
+    queue.publish(b"before", expiration=expiration)
+    queue.can_record_ttl = True
+    set_ttl(queue, after)
+    if situation == "lost leader":
+        queue.fail_over()
+    queue.publish(b"after", expiration=expiration)
+    queue.wait(200)
+    queue.consume()
+    assert queue.delivered() == delivered
+
+
+def test_the_ttl_history_is_bounded_without_shortening_a_ttl() -> None:
+    queue = Queue()
+    queue.can_record_ttl = True
+    for ttl in range(1000, 1002 + MAX_TTL_PERIODS):
+        set_ttl(queue, ttl)
+        queue.publish(b"")
+    assert (len(queue.state.ttls), queue.state.ttls[:2]) == (MAX_TTL_PERIODS, [(0, 1002), (3, 1003)])
+    queue.wait(2000)
+    set_ttl(queue, None)
+    queue.publish(b"")
+    assert queue.state.ttls == [(0, NEVER)]
 
 
 def test_requeued_messages_stay_redelivered_when_older_ones_expire() -> None:

@@ -53,7 +53,7 @@ class Login(TypedDict):
     backend: str
 
 
-@declare("authenticate", "read", timeout_s=15)
+@declare("authenticate", "read", timeout_s=15, works_in_minority=True)
 class Authenticate(Command[Login]):
     """Log in a client with the rules and the throttle of AMQP logins, or fail with ``access-refused``.
 
@@ -69,7 +69,7 @@ class Authenticate(Command[Login]):
     vhosts: Sequence[str] | None = ()
 
 
-@declare("describe_login", "read")
+@declare("describe_login", "read", works_in_minority=True)
 class DescribeLogin(Command[Login | None]):
     """Return a user, or null if it does not exist. Without a majority, fail at once with ``unavailable``.
 
@@ -80,7 +80,7 @@ class DescribeLogin(Command[Login | None]):
     backend: str = "internal"
 
 
-@declare("allows_remote_guest", "read", "called node")
+@declare("allows_remote_guest", "read", "called node", works_in_minority=True)
 class AllowsRemoteGuest(Command[bool]):
     """Return whether other machines can log in as guest with the default password."""
 
@@ -183,7 +183,7 @@ class ListVhosts(Command[list[VHost]]):
     """List the virtual hosts."""
 
 
-@declare("check_vhost", "read", needs_current_metadata=True)
+@declare("check_vhost", "read", needs_topology_lease=True)
 class CheckVhost(VhostCommand[None]):
     """Succeed if the virtual host exists."""
 

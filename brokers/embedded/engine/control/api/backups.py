@@ -42,7 +42,7 @@ class Export(TypedDict):
     definitions: dict[str, list[Row]]
 
 
-@declare("definitions", "read", timeout_s=_BULK_TIMEOUT_S, needs_current_metadata=True)
+@declare("definitions", "read", timeout_s=_BULK_TIMEOUT_S, needs_topology_lease=True)
 class ExportDefinitions(Command[Export]):
     """Return the definitions that belong in a backup."""
 
@@ -79,7 +79,7 @@ class ImportDefinitions(Command[Imported]):
     overwrite: bool = False
 
 
-@declare("backup_delayed", "read", needs_current_metadata=True)
+@declare("backup_delayed", "read", needs_topology_lease=True)
 class BackupDelayed(Command[list[DelayedExchange]]):
     """List the delayed exchanges with the leader and the live replicas of their internal queues."""
 
@@ -106,7 +106,7 @@ class BackupOpen(Command[HeldQueues]):
     queues: Sequence[StoreKey]
 
 
-@declare("backup_end", "read", "called node")
+@declare("backup_end", "read", "called node", works_in_minority=True)
 class BackupEnd(Command[list[tuple[str, int] | None]]):
     """Return the identity and the next position of queues that the node leads, or null for a deleted queue.
 
@@ -116,7 +116,7 @@ class BackupEnd(Command[list[tuple[str, int] | None]]):
     identities: Sequence[str]
 
 
-@declare("backup_hold", "read", "called node")
+@declare("backup_hold", "read", "called node", works_in_minority=True)
 class BackupHold(Command[None]):
     """For each queue identity, retain the messages from a position on for two minutes, even if they are acked."""
 
@@ -136,7 +136,7 @@ class BackupChunk(TypedDict):
     gone: int
 
 
-@declare("backup_read", "read", "called node", timeout_s=_REPLICA_TIMEOUT_S)
+@declare("backup_read", "read", "called node", timeout_s=_REPLICA_TIMEOUT_S, works_in_minority=True)
 class BackupRead(Command[BackupChunk]):
     """Read the next chunk of the messages in the ranges ``runs``. Those of a deleted queue are gone."""
 
@@ -232,14 +232,14 @@ class GetArchiveState(Command[ArchiveState]):
     with_archivers: bool = False
 
 
-@declare("configure_archive", "write", needs_current_metadata=True)
+@declare("configure_archive", "write", needs_topology_lease=True)
 class ConfigureArchive(Command[None]):
     """Replace the archive's settings. Fail with ``conflict`` unless ``config`` has a higher revision."""
 
     config: ArchiveConfig
 
 
-@declare("archiver_heartbeat", "idempotent", timeout_s=2, event=None, needs_current_metadata=True)
+@declare("archiver_heartbeat", "idempotent", timeout_s=2, event=None, needs_topology_lease=True)
 class ArchiverHeartbeat(Command[ArchiveState]):
     """Acquire, renew or release the lease. The caller holds it if ``writer`` in the result is its token."""
 

@@ -92,13 +92,15 @@ class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
     """A request, whose fields are its parameters. ``declare`` sets the class variables."""
 
     SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
+    MAJORITY_TIMEOUT_S: ClassVar[float] = 3.0
+    """Outlasts a lapse of the lease, and is below ``READ_TIMEOUT_S``, so that the client receives the error."""
     method: ClassVar[str]
     result_type: ClassVar[Any]
     effect: ClassVar[Effect]
     runs_on: ClassVar[Location]
     timeout_s: ClassVar[float]
     event: ClassVar[Event | None]
-    needs_current_metadata: ClassVar[bool]
+    needs_topology_lease: ClassVar[bool]
     works_in_minority: ClassVar[bool]
     allows_console_vhost: ClassVar[bool]
 
@@ -206,7 +208,7 @@ def declare(
     *,
     timeout_s: float | None = None,
     event: Event | None = OTHER_CALL,
-    needs_current_metadata: bool = False,
+    needs_topology_lease: bool = False,
     works_in_minority: bool = False,
     allows_console_vhost: bool = False,
 ) -> Callable[[_CommandType], _CommandType]:
@@ -219,9 +221,10 @@ def declare(
             must choose one.
         timeout_s: How long a client waits for the result. The default depends on ``effect``.
         event: None for messages, which are not recorded, like AMQP traffic.
-        needs_current_metadata: Wait until a majority has confirmed the node's metadata.
-        works_in_minority: Check the console's token without waiting for a majority. This is for commands
-            that are needed in an outage, and change no replicated data.
+        needs_topology_lease: Wait until the node may route, so that no older metadata change is still undecided.
+        works_in_minority: Run without a majority, on metadata that may be stale or empty, like etcd's serializable
+            reads. Other reads then fail with ``no-quorum``. This is for status, repairs, and calls that check
+            the lease themselves. The command must change no replicated data.
         allows_console_vhost: This is for commands that inspect, move or repair replicas, and can neither add
             messages nor change definitions. See ``node.cluster.internal_vhost``.
     """
@@ -230,7 +233,7 @@ def declare(
         (command.result_type,) = get_args(cast(Any, command).__orig_bases__[0])
         command.method, command.effect, command.runs_on, command.event = method, effect, runs_on, event
         command.timeout_s = timeout_s or (COMMIT_TIMEOUT_S if effect == "write" else READ_TIMEOUT_S)
-        command.needs_current_metadata, command.works_in_minority = needs_current_metadata, works_in_minority
+        command.needs_topology_lease, command.works_in_minority = needs_topology_lease, works_in_minority
         command.allows_console_vhost = allows_console_vhost
         COMMANDS[method] = command
         return command

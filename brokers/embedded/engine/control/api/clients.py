@@ -39,22 +39,22 @@ class ClientsQuery(Command[Result]):
         return {**params.pop("query", {}), **params}
 
 
-@declare("list_connections", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("list_connections", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListConnections(ClientsQuery[Listing[Connection]]):
     """Return a page of connections. With ``queue``, list only that queue's publishers."""
 
 
-@declare("list_channels", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("list_channels", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListChannels(ClientsQuery[Listing[Channel]]):
     """Return a page of channels."""
 
 
-@declare("list_consumers", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("list_consumers", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListConsumers(ClientsQuery[Listing[Consumer]]):
     """Return a page of consumers."""
 
 
-@declare("clients_here", "read", "called node")
+@declare("clients_here", "read", "called node", works_in_minority=True)
 class ClientsHere(ClientsQuery[Listing[Any]]):
     """Return the node's part of one of the three listings."""
 
@@ -62,7 +62,7 @@ class ClientsHere(ClientsQuery[Listing[Any]]):
     active: Sequence[ActiveConsumer] = ()
 
 
-@declare("active_consumers_here", "read", "called node")
+@declare("active_consumers_here", "read", "called node", works_in_minority=True)
 class ActiveConsumersHere(Command[list[ActiveConsumer]]):
     """Return the single active consumers of the queues that the node leads."""
 
@@ -88,17 +88,17 @@ class ClientDetailsQuery(Command[Result]):
     after: Mapping[str, Integer] = {}
 
 
-@declare("client_details", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("client_details", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListClientDetails(ClientDetailsQuery[ClientBatch]):
     """List clients with the fields that the management API needs. Pass ``next`` as ``after`` until it is empty."""
 
 
-@declare("client_details_here", "read", "called node")
+@declare("client_details_here", "read", "called node", works_in_minority=True)
 class ClientDetailsHere(ClientDetailsQuery[LocalClientBatch]):
     """Return the node's part of ``client_details``."""
 
 
-@declare("client", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("client", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class GetClient(Command[Client]):
     """Return a connection with its channels and consumers."""
 
@@ -117,14 +117,14 @@ class ClientActions(TypedDict):
     rows: list[ClientAction]
 
 
-@declare("client_acts", "read")
+@declare("client_acts", "read", works_in_minority=True)
 class ListClientActions(Command[ClientActions]):
     """Return the recent actions of clients on queues, and the commands that had an ``actor``."""
 
     since: Integer
 
 
-@declare("client_acts_here", "read", "called node")
+@declare("client_acts_here", "read", "called node", works_in_minority=True)
 class ClientActionsHere(Command[list[ClientAction]]):
     """Return the node's part of ``client_acts``."""
 
@@ -138,7 +138,7 @@ class PublisherList(TypedDict):
     silent: list[str]
 
 
-@declare("publishers", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("publishers", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListPublishers(VhostCommand[PublisherList]):
     """List the busiest publishers of the ``queue``, or else of the ``exchange``."""
 
@@ -146,22 +146,22 @@ class ListPublishers(VhostCommand[PublisherList]):
     queue: str | None = None
 
 
-@declare("publishers_here", "read", "called node")
+@declare("publishers_here", "read", "called node", works_in_minority=True)
 class PublishersHere(ListPublishers):
     """Return the node's part of ``publishers``."""
 
 
-@declare("traffic", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("traffic", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class GetTraffic(Command[list[Traffic]]):
     """Return the client counters of each reachable node."""
 
 
-@declare("traffic_here", "read", "called node")
+@declare("traffic_here", "read", "called node", works_in_minority=True)
 class TrafficHere(Command[Traffic]):
     """Return the node's part of ``traffic``."""
 
 
-@declare("exchange_traffic_here", "read", "called node")
+@declare("exchange_traffic_here", "read", "called node", works_in_minority=True)
 class ExchangeTrafficHere(Command[list[ExchangeTraffic]]):
     """Return the node's counters of the ``exchanges``, each given as ``[vhost, name]``, or of all."""
 

@@ -26,7 +26,7 @@ class Pong(TypedDict):
     build: str
 
 
-@declare("ping", "read", "called node")
+@declare("ping", "read", "called node", works_in_minority=True)
 class Ping(Command[Pong]):
     """Return the node's name, version and build (compiled or interpreted)."""
 
@@ -70,7 +70,7 @@ class Snapshot(ClusterStatus):
     queues: list[Row]
 
 
-@declare("snapshot", "read")
+@declare("snapshot", "read", works_in_minority=True)
 class GetSnapshot(Command[Snapshot]):
     """Return the status of the cluster. If ``queues`` is false, the list of queues is empty."""
 
@@ -86,7 +86,7 @@ class Overview(ClusterStatus):
     local: NodeDetails
 
 
-@declare("overview", "read")
+@declare("overview", "read", works_in_minority=True)
 class GetOverview(Command[Overview]):
     """Return the status with the number of exchanges in each virtual host, without waiting for other nodes."""
 
@@ -95,22 +95,22 @@ class Synced(TypedDict):
     sequence: int
 
 
-@declare("sync_queues", "read", "called node")
+@declare("sync_queues", "read", "called node", works_in_minority=True)
 class SyncQueues(Command[Synced]):
     """Return the ``sequence`` after which the node's watchers know of all queue creations and deletions."""
 
 
-@declare("node_details", "read")
+@declare("node_details", "read", works_in_minority=True)
 class ListNodeDetails(Command[list[NodeDetails]]):
     """Return the listeners and limits of each reachable node."""
 
 
-@declare("raft_members_here", "read", "called node")
+@declare("raft_members_here", "read", "called node", works_in_minority=True)
 class RaftMembersHere(Command[list[RaftMember]]):
     """Return the node's members of the metadata group and of the applications' queues."""
 
 
-@declare("node_details_here", "read", "called node")
+@declare("node_details_here", "read", "called node", works_in_minority=True)
 class NodeDetailsHere(Command[NodeDetails]):
     """Return the node's part of ``node_details``."""
 
@@ -119,12 +119,12 @@ class NodeCommand(Command[Result]):
     node: str
 
 
-@declare("node_usage", "read", timeout_s=COMMIT_TIMEOUT_S)
+@declare("node_usage", "read", timeout_s=COMMIT_TIMEOUT_S, works_in_minority=True)
 class GetNodeUsage(NodeCommand[NodeUsage]):
     """Return the resource usage of a node."""
 
 
-@declare("node_log", "read")
+@declare("node_log", "read", works_in_minority=True)
 class ReadNodeLog(NodeCommand[NodeLog]):
     """Read a node's log through any node of its machine, or else from the machine's report."""
 
@@ -134,7 +134,7 @@ class ReadNodeLog(NodeCommand[NodeLog]):
     count: int = MAX_ENTRIES
 
 
-@declare("local_node_log", "read", "called node")
+@declare("local_node_log", "read", "called node", works_in_minority=True)
 class ReadLocalNodeLog(ReadNodeLog):
     """Read the log of a node on the called node's machine."""
 
@@ -158,7 +158,7 @@ class Undrain(NodeCommand[DrainStatus]):
     """Take a node out of maintenance mode."""
 
 
-@declare("drain_status", "read")
+@declare("drain_status", "read", works_in_minority=True)
 class GetDrainStatus(NodeCommand[DrainStatus]):
     """Return the progress of a drain."""
 
@@ -204,7 +204,7 @@ class TransferLeadership(QueueCommand[Transferred]):
     if_empty: Annotated[bool, Since(17)] = False
 
 
-@declare("balance", "read")
+@declare("balance", "read", works_in_minority=True)
 class GetBalance(Command[Balance]):
     """Return the distribution of queue leaders."""
 

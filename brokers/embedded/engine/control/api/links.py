@@ -39,7 +39,7 @@ class ListParameters(Command[list[Parameter]]):
     "set_parameter",
     "write",
     event=Event("changed", "parameter", _PARAMETER_NAME),
-    needs_current_metadata=True,
+    needs_topology_lease=True,
 )
 class SetParameter(ParameterValueCommand[Created]):
     """Set a ``shovel``, ``federation-upstream`` or ``federation-upstream-set``.
@@ -48,7 +48,7 @@ class SetParameter(ParameterValueCommand[Created]):
     """
 
 
-@declare("import_parameter", "write", needs_current_metadata=True)
+@declare("import_parameter", "write", needs_topology_lease=True)
 class ImportParameter(ParameterValueCommand[None]):
     """Set an exported parameter. A restored link starts paused, because the original may still be running."""
 
@@ -74,14 +74,14 @@ class RestartLink(ParameterCommand[None]):
     """Restart a shovel, or all links of an upstream."""
 
 
-@declare("list_links", "read", timeout_s=LISTING_TIMEOUT_S)
+@declare("list_links", "read", timeout_s=LISTING_TIMEOUT_S, works_in_minority=True)
 class ListLinks(Command[list[LinkRow]]):
     """List the shovels and federation links of the cluster, including those that run on no node."""
 
     vhost: str | None = None
 
 
-@declare("list_links_node", "read", "called node")
+@declare("list_links_node", "read", "called node", works_in_minority=True)
 class ListLinksHere(Command[list[tuple[str, LinkRow]]]):
     """List the links that this node runs, with their keys."""
 

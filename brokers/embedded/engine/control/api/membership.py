@@ -51,7 +51,7 @@ class NoteSiteOperation(NoteInvitation):
     """Store an audit report of ``mqconsole standby``."""
 
 
-@declare(DISCOVER_METHOD, "read", "called node")
+@declare(DISCOVER_METHOD, "read", "called node", works_in_minority=True)
 class Discover(Command[MachineState]):
     """Return the machine's state for cluster formation. It needs no majority."""
 
@@ -99,7 +99,7 @@ class ConnectedHosts(TypedDict):
     hosts: Mapping[str, str]
 
 
-@declare("connected_hosts", "read", "called node")
+@declare("connected_hosts", "read", "called node", works_in_minority=True)
 class GetConnectedHosts(Command[ConnectedHosts]):
     """Return the hosts of the nodes that the called node has a connection to, by node ID."""
 
@@ -108,9 +108,11 @@ class ConsoleHost(TypedDict):
     host: str
 
 
-@declare("console_host", "read", timeout_s=30, needs_current_metadata=True)
+@declare("console_host", "read", timeout_s=30, needs_topology_lease=True)
 class GetConsoleHost(Command[ConsoleHost]):
     """Return the address of the machine that runs the console, or an empty string if none is recorded."""
+
+    MAJORITY_TIMEOUT_S = 15.0  # A failure ends the start of the console.
 
 
 @declare("set_console_host", "write", timeout_s=30)
@@ -144,7 +146,7 @@ class Attach(Command[Attachment]):
     console: str = ""
 
 
-@declare("reports", "read", "called node")
+@declare("reports", "read", "called node", works_in_minority=True)
 class ListReports(Command[dict[str, Any]]):
     """Return some of the machine's audit reports of one ``kind`` by time, except for the ``known`` times."""
 
@@ -165,7 +167,7 @@ class AcceptedValues(TypedDict):
     revoked_connections: int
 
 
-@declare("rotation_status", "read", "called node")
+@declare("rotation_status", "read", "called node", works_in_minority=True)
 class RotationStatus(RotationStep[AcceptedValues]):
     """Return the fingerprints of the accepted values, and how many connections use another value."""
 

@@ -49,7 +49,7 @@ class Published(TypedDict):
     queues: NotRequired[list[str]]
 
 
-@declare("publish", "write", event=None, needs_current_metadata=True)
+@declare("publish", "write", event=None, needs_topology_lease=True)
 class Publish(VhostCommand[Published]):
     """Publish a message, and return when all queues have committed it. The encoding is ``string`` or ``base64``.
 
@@ -80,7 +80,7 @@ class Fetched(TypedDict):
     data: bytes
 
 
-@declare("get_messages", "write", event=None, needs_current_metadata=True)
+@declare("get_messages", "write", event=None, needs_topology_lease=True)
 class GetMessages(VhostCommand[Fetched]):
     """Fetch messages as the ``actor``, and then settle all of them. If the command fails, they are requeued."""
 
@@ -125,7 +125,7 @@ class Browse(Selection[Browsed]):
     wire_headers: bool = False
 
 
-@declare("deliveries_here", "read", "called node")
+@declare("deliveries_here", "read", "called node", works_in_minority=True)
 class DeliveriesHere(Command[list[tuple[float, int, Receiver]]]):
     """Return (seconds since delivery, position, consumer) for the given messages that the node's clients hold."""
 
@@ -243,7 +243,7 @@ class ListDeadLetterQueues(Command[DeadLetterQueues]):
     """List the queues that are dead-letter targets, or whose oldest message is a dead letter."""
 
 
-@declare("dead_letter_heads", "read", "called node")
+@declare("dead_letter_heads", "read", "called node", works_in_minority=True)
 class DeadLetterHeads(Command[list[tuple[str, str]]]):
     """List the queues that the node leads and whose oldest message is a dead letter."""
 
@@ -397,7 +397,7 @@ class HoldReplay(Command[None]):
     seconds: Natural
 
 
-@declare("tail", "read", timeout_s=_TAIL_TIMEOUT_S)
+@declare("tail", "read", timeout_s=_TAIL_TIMEOUT_S, works_in_minority=True)
 class ReadTail(VhostCommand[TailBatch]):
     """Return a sample of the messages that passed a queue or an exchange since the last read with this ``id``.
 
@@ -410,23 +410,23 @@ class ReadTail(VhostCommand[TailBatch]):
     search: str = ""
 
 
-@declare("tail_node", "read", "called node")
+@declare("tail_node", "read", "called node", works_in_minority=True)
 class ReadTailHere(ReadTail):
     """Return the node's part of ``tail``."""
 
 
-@declare("tail_stop", "read", timeout_s=_TAIL_TIMEOUT_S)
+@declare("tail_stop", "read", timeout_s=_TAIL_TIMEOUT_S, works_in_minority=True)
 class StopTail(Command[None]):
     """End a tail."""
 
     id: str
 
 
-@declare("tail_stop_node", "read", "called node")
+@declare("tail_stop_node", "read", "called node", works_in_minority=True)
 class StopTailHere(StopTail):
     """End a tail on one node."""
 
 
-@declare("tails", "read", "called node")
+@declare("tails", "read", "called node", works_in_minority=True)
 class ListTails(Command[list[dict[str, str]]]):
     """List the ``vhost``, ``kind`` and ``name`` of the running tails."""

@@ -20,7 +20,7 @@ from brokers.embedded.engine.core.metadata.mqtt import Subscription
 from brokers.embedded.engine.core.mqtt.versions import Correction, Version
 
 
-@declare("await_retained", "read", "called node")
+@declare("await_retained", "read", "called node", works_in_minority=True)
 class AwaitRetained(VhostCommand[bool]):
     """Wait briefly for the retained messages that the node has routed, and return whether they are committed.
 
@@ -28,7 +28,7 @@ class AwaitRetained(VhostCommand[bool]):
     """
 
 
-@declare("retained_version", "read", "queue leader")
+@declare("retained_version", "read", "queue leader", works_in_minority=True)
 class GetRetainedVersion(QueueCommand[Version | None]):
     """Return the version of the retained message with a routing key, in hexadecimal. Only nodes call this."""
 
@@ -64,7 +64,7 @@ class CopyRetained(QueueCommand[CopiedPage]):
     """The last routing key that was examined for the first subscription, in hexadecimal."""
 
 
-@declare("mqtt_page_size", "read", "queue leader")
+@declare("mqtt_page_size", "read", "queue leader", works_in_minority=True)
 class MeasureMqttPage(QueueCommand[int]):
     """Return the number of retained messages that wait for delivery to a session. Only nodes call this."""
 
@@ -79,14 +79,14 @@ class ListMqttSessions(ClientsQuery[Listing[MqttSession]]):
     """
 
 
-@declare("mqtt_session", "read", needs_current_metadata=True)
+@declare("mqtt_session", "read", needs_topology_lease=True)
 class GetMqttSession(VhostCommand[MqttSessionDetails]):
     """Return a client's session with its subscriptions."""
 
     client_id: str
 
 
-@declare("delete_mqtt_session", "write", needs_current_metadata=True)
+@declare("delete_mqtt_session", "write", needs_topology_lease=True)
 class DeleteMqttSession(VhostCommand[None]):
     """End the session with this ID: close its connection, publish its will, and drop its messages."""
 

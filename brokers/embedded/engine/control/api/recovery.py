@@ -30,7 +30,7 @@ class DamageReport(TypedDict):
     queues: list[QueueDamage]
 
 
-@declare("damage_report", "read", "called node", timeout_s=COMMIT_TIMEOUT_S)
+@declare("damage_report", "read", "called node", timeout_s=COMMIT_TIMEOUT_S, works_in_minority=True)
 class GetDamageReport(Command[DamageReport]):
     """List the node's replicas that need a record without an intact copy."""
 
@@ -52,7 +52,7 @@ class EntryCopies(TypedDict):
     is_damaged: bool
 
 
-@declare("entry_copies", "read", "called node", allows_console_vhost=True)
+@declare("entry_copies", "read", "called node", allows_console_vhost=True, works_in_minority=True)
 class CopyEntries(GroupCommand[EntryCopies]):
     """Return intact copies of log entries, from byte ``skip`` on. The list may end early."""
 
@@ -92,12 +92,12 @@ class SalvageReplica(GroupCommand[SalvageResult]):
     term: Natural
 
 
-@declare("digest", "read", "called node", allows_console_vhost=True)
+@declare("digest", "read", "called node", allows_console_vhost=True, works_in_minority=True)
 class GetDigest(QueueCommand[Row]):
     """Return the applied index and the state hash of the node's replica, for comparing replicas."""
 
 
-@declare("state_at", "read", "called node", allows_console_vhost=True)
+@declare("state_at", "read", "called node", allows_console_vhost=True, works_in_minority=True)
 class HashStateAt(GroupCommand[str | None]):
     """Return the replica's state hash at ``index``, or null if it is past that. ``format`` is the hash version."""
 
@@ -115,7 +115,7 @@ class RenewReplica(GroupCommand[None]):
     """Reset a diverged replica, which its Raft group has removed and will add again as a learner."""
 
 
-@declare("confirm_removal", "read", "called node", allows_console_vhost=True)
+@declare("confirm_removal", "read", "called node", allows_console_vhost=True, works_in_minority=True)
 class ConfirmRemoval(Command[list[int]]):
     """Return the ``groups`` that the called node leads and that have committed the removal of ``node``."""
 
@@ -157,7 +157,7 @@ class Survivors(TypedDict):
     damaged_records: int
 
 
-@declare("survivors", "read", "called node", allows_console_vhost=True)
+@declare("survivors", "read", "called node", allows_console_vhost=True, works_in_minority=True)
 class ListSurvivors(Command[Survivors]):
     """Return the node's replicas and, with ``topology``, the nodes and queues in its metadata log (slow)."""
 

@@ -71,7 +71,7 @@ class Poll(TypedDict):
     data: bytes
 
 
-@declare("site_poll", "read", timeout_s=SITE_TIMEOUT_S)
+@declare("site_poll", "read", timeout_s=SITE_TIMEOUT_S, works_in_minority=True)
 class SitePoll(Command[Poll]):
     """Return the new log entries of all replicated queues, if this site is the primary of ``epoch``."""
 
@@ -79,7 +79,7 @@ class SitePoll(Command[Poll]):
     request: PollRequest
 
 
-@declare("site_poll_here", "read", "called node")
+@declare("site_poll_here", "read", "called node", works_in_minority=True)
 class SitePollHere(Command[NodePollData]):
     """Record the standby's progress, and answer like ``poll_logs`` for the replicated queues."""
 
@@ -94,7 +94,7 @@ class ReplicatedDefinitions(TypedDict):
     data: bytes
 
 
-@declare("site_definitions", "read", timeout_s=60)
+@declare("site_definitions", "read", timeout_s=60, works_in_minority=True)
 class SiteDefinitions(Command[ReplicatedDefinitions]):
     """Return the definitions and the queues that a standby replicates, from the metadata leader."""
 
@@ -110,12 +110,12 @@ class SiteMarkHistory(Command[int]):
     is_rollback_recorded: bool
 
 
-@declare("site_open", "read", "queue leader", timeout_s=SITE_TIMEOUT_S)
+@declare("site_open", "read", "queue leader", timeout_s=SITE_TIMEOUT_S, works_in_minority=True)
 class SiteOpen(QueueCommand[OpenedLog]):
     """Run ``open_log`` on the queue's leader."""
 
 
-@declare("site_read", "read", timeout_s=SITE_TIMEOUT_S)
+@declare("site_read", "read", timeout_s=SITE_TIMEOUT_S, works_in_minority=True)
 class SiteRead(Command[BackupChunk]):
     """Read messages of a base snapshot from the ``node`` that opened it."""
 
@@ -131,22 +131,22 @@ class QueueTermHistory(NamedTuple):
     term_history: TermHistory
 
 
-@declare("site_doubt_here", "read", "called node")
+@declare("site_doubt_here", "read", "called node", works_in_minority=True)
 class SiteDoubtHere(Command[bool]):
     """Return whether the node does not know yet if the standby has taken over from its site."""
 
 
-@declare("site_term_histories", "read", timeout_s=SITE_TIMEOUT_S)
+@declare("site_term_histories", "read", timeout_s=SITE_TIMEOUT_S, works_in_minority=True)
 class SiteTermHistories(Command[list[QueueTermHistory]]):
     """Return the term history of each durable queue that has a leader."""
 
 
-@declare("site_term_histories_here", "read", "called node")
+@declare("site_term_histories_here", "read", "called node", works_in_minority=True)
 class SiteTermHistoriesHere(Command[list[QueueTermHistory]]):
     """Return the term histories of the durable queues that the node leads."""
 
 
-@declare("site_count_here", "read", "called node")
+@declare("site_count_here", "read", "called node", works_in_minority=True)
 class SiteCountHere(Command[list[tuple[int, int]]]):
     """For each ``[group, position]`` that the node leads, count the unsettled messages from that position on."""
 
@@ -186,6 +186,6 @@ class SiteDrainHere(Command[None]):
     """For a switchover, wait briefly for the clients' acks, disconnect the clients, and commit their acks."""
 
 
-@declare("site_status_here", "read", "called node")
+@declare("site_status_here", "read", "called node", works_in_minority=True)
 class SiteStatusHere(Command[SiteStatus]):
     """Return the node's own view of the site. That of the metadata leader is the most complete."""

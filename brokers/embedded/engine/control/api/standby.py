@@ -17,7 +17,7 @@ Addresses = Annotated[Sequence[Annotated[str, Meta(max_length=300)]], Meta(max_l
 """The ``host:port`` of cluster ports, or of a load balancer in front of them. One node is enough."""
 
 
-@declare("standby_status", "read")
+@declare("standby_status", "read", works_in_minority=True)
 class StandbyStatus(Command[SiteStatus]):
     """Return the role of this site, and the state of the replication."""
 

@@ -38,7 +38,7 @@ class Removed(TypedDict):
     messages: int
 
 
-@declare("queue", "read", allows_console_vhost=True)
+@declare("queue", "read", allows_console_vhost=True, works_in_minority=True)
 class GetQueue(QueueCommand[Row]):
     """Return one item of the snapshot's ``queues``."""
 

@@ -35,9 +35,12 @@ CONSUMER_NODES: Final = 20
 """The entry kind that records the nodes to which the leader may deliver. See ``ConsumerNodesRecord``."""
 LOWER_WATERMARK: Final = 21
 """The entry kind that takes back the unused part of the watermark. It has the layout of ``WATERMARK``."""
+TTL: Final = 22
+"""The entry kind that sets the TTL of the messages after it. See ``ttl_history``."""
 SINCE_FORMATS: Final = dict.fromkeys(range(LOST, JUMP + 1), FIRST_FORMAT) | {
     CONSUMER_NODES: 18,
     LOWER_WATERMARK: 18,
+    TTL: 18,
 }
 """The cluster format that introduced each kind. A layout never changes: a new field needs a new kind."""
 RESTORE_ORIGIN_FLAG: Final = 1 << 63
@@ -547,6 +550,10 @@ def encode_lower_watermark(position: int) -> bytes:
 def decode_watermark(payload: bytes) -> int:
     position: int = _WATERMARK_ENTRY.unpack_from(payload)[1]
     return position
+
+
+def encode_ttl(ttl_ms: int) -> bytes:
+    return _WATERMARK_ENTRY.pack(TTL, ttl_ms)
 
 
 def encode_consumer_nodes(record: ConsumerNodesRecord) -> bytes:

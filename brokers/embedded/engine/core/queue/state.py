@@ -33,6 +33,7 @@ from brokers.embedded.engine.core.queue.source_entries import (
     Replicated,
 )
 from brokers.embedded.engine.core.queue.term_history import MAX_TERM_STARTS, TermHistory, TermStart
+from brokers.embedded.engine.core.queue.ttl_history import TtlHistory, add_period
 
 VERSION = 4
 """The snapshot format version. Archives contain snapshots, so this version must stay readable."""
@@ -61,7 +62,7 @@ _BASE_ATTRIBUTES: Final = (
         "dying",
     ),
     *("retries", "published", "settled_total", "priorities", "keys", "term_starts", "is_new_term"),
-    "jumps",
+    *("jumps", "ttls"),
 )
 """The attributes that a standby copies from a base snapshot. It computes the others from its own log."""
 
@@ -188,6 +189,7 @@ class QueueState:
         self.closed = ""
         """The reason why the queue was closed for deletion, or an empty string (see ``Closed``)."""
         self.gate = OPEN_GATE
+        self.ttls: TtlHistory = []
         self.redelivered_below = 0
         self.counts: dict[int, int] = {}
         self.dying: dict[int, Death] = {}
@@ -332,6 +334,11 @@ class QueueState:
             return self.consumer_nodes
         if kind == entries.LOWER_WATERMARK:
             self.watermark = entries.decode_watermark(payload)
+            return self.watermark
+        if kind == entries.TTL:
+            self.ttls = add_period(
+                self.ttls, self.next_position, int.from_bytes(payload[1:], "big"), self.settled
+            )
             return self.watermark
         if kind == entries.CLOSE:
             self.closed = entries.decode_close(payload)
@@ -651,6 +658,8 @@ class QueueState:
             head["two_tier"] = True
         if self.copies.by_group:
             head["copies"] = self.copies.to_list()
+        if self.ttls:
+            head["ttls"] = self.ttls
         if self.gate != OPEN_GATE:
             head["gate"] = self.gate._asdict()
         if self.consumer_nodes is not None:
@@ -717,6 +726,7 @@ class QueueState:
         for group, runs in head.get("copies", ()):
             for first, end in runs:
                 state.copies.add(group, first, end)
+        state.ttls = [(position, ttl) for position, ttl in head.get("ttls", ())]
         if "gate" in head:
             state.gate = GateRecord(**head["gate"])
         if "consumer_nodes" in head:

@@ -8,6 +8,7 @@ so dead letters are published at least once.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
@@ -135,6 +136,11 @@ class ExpiryAndLimits:
         self._was_used = True
         self._parked_count = 0
         self._needs_recount = False
+        self.can_record_ttl: Callable[[], bool] = lambda: False
+        self.has_unrecorded_ttl = True
+        self._recorded_ttl = state.ttls[-1][1] if state.ttls else -1
+        self._initial_ttl = NEVER
+        """The TTL of all messages until the log records one, which older cluster formats cannot."""
         self._expirations: OrderedDict[int, list[int]] = OrderedDict()
         self.expiry_index: ExpiryIndex | None = None
         """Used if the messages have recipients, because an offline session can hold the head for days."""
@@ -146,7 +152,10 @@ class ExpiryAndLimits:
         """Apply new queue settings."""
         # Use is not tracked without ``x-expires``, so a new period must not count from an earlier one.
         self._was_used |= settings.expires != self.settings.expires
-        if settings.ttl != self.settings.ttl:
+        ttl = _effective_ttl(settings.ttl, NEVER)
+        self.has_unrecorded_ttl = settings.expires_messages and ttl != self._recorded_ttl
+        if ttl != self._initial_ttl and not self.can_record_ttl():
+            self._initial_ttl = ttl
             self._expirations.clear()
             self.expiry_index = None
         self._settings_generation += settings != self.settings
@@ -158,6 +167,13 @@ class ExpiryAndLimits:
         dispatcher.group_by(settings.group_header, self._read)
         dispatcher.index_recipients(settings, self._read)
         self.unready.set_strict(settings.max_bytes is not None)
+
+    def take_ttl_entries(self) -> list[bytes]:
+        """Return the entries that record the current TTL. They must precede the next publish entry."""
+        ttl = _effective_ttl(self.settings.ttl, NEVER)
+        ttls = [self._initial_ttl, ttl] if self._recorded_ttl < 0 and ttl != self._initial_ttl else [ttl]
+        self._recorded_ttl, self.has_unrecorded_ttl = ttl, False
+        return [entries.encode_ttl(value) for value in ttls]
 
     def restore_retries(self, now: int) -> None:
         """Reschedule the pending retries in the replicated state. Call this when leadership starts."""
@@ -374,8 +390,10 @@ class ExpiryAndLimits:
                 )
             else:
                 self._pending_dead_letters.append(position)
+        ttls = self._state.ttls
+        first, ttl = ttls[-1] if ttls else (0, self._initial_ttl)
         expiring = self.settings.expires_messages and (
-            self.settings.ttl is not None or self._state.flags & EXPIRATION
+            ttl != NEVER or self._state.settled.floor < first or self._state.flags & EXPIRATION
         )
         self._dispatcher.check_expiry = self._classify_expiry if expiring else None
         if self.may_exceed_limit and not self.awaits_requeues:
@@ -533,10 +551,9 @@ class ExpiryAndLimits:
         end = min(end, base + size, self._first_unoffered)
         messages = self._read(entry)
         age = self._now - messages.stamp
-        ttl = self.settings.ttl
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
-            return end, ttl is not None and age >= ttl
-        ttls = self._message_ttls(entry, messages)
+            return end, age >= self._queue_ttl(first)
+        ttls = self._message_ttls(entry, messages, first)
         is_expired = age >= ttls[first - base]
         stop = first + 1
         while stop < end and (age >= ttls[stop - base]) is is_expired:
@@ -547,18 +564,25 @@ class ExpiryAndLimits:
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
-            return messages.stamp + _effective_ttl(None, self.settings.ttl)
-        return messages.stamp + self._message_ttls(entry, messages)[position - base]
+            return messages.stamp + self._queue_ttl(position)
+        return messages.stamp + self._message_ttls(entry, messages, position)[position - base]
 
-    def _message_ttls(self, entry: int, messages: EntryMessages) -> list[int]:
-        """Return the TTLs (ms) of a log entry's messages."""
+    def _queue_ttl(self, position: int) -> int:
+        """Return the queue's TTL (ms) when a message arrived. It is the same for all messages of a log entry."""
+        ttls = self._state.ttls
+        if not ttls:
+            return self._initial_ttl
+        return ttls[-1 if position >= ttls[-1][0] else bisect_left(ttls, (position + 1, 0)) - 1][1]
+
+    def _message_ttls(self, entry: int, messages: EntryMessages, position: int) -> list[int]:
+        """Return the TTLs (ms) of the messages in the log entry that holds ``position``."""
         ttls = self._expirations.get(entry)
         if ttls is None:
-            ttl, ttls = self.settings.ttl, []
-            recipients = None if ttl is None else self._dispatcher.recipients
+            ttl, ttls = self._queue_ttl(position), []
+            recipients = None if ttl == NEVER else self._dispatcher.recipients
             for _, header in messages.routes_and_headers(messages.count):
                 is_exempt = recipients is not None and recipients.ignores_queue_ttl(header)
-                ttls.append(_effective_ttl(_parse_expiration_ms(header), None if is_exempt else ttl))
+                ttls.append(_effective_ttl(_parse_expiration_ms(header), NEVER if is_exempt else ttl))
             self._expirations[entry] = ttls
             if len(self._expirations) > 4:
                 self._expirations.popitem(last=False)
@@ -673,9 +697,8 @@ class ExpiryAndLimits:
         self._dead_letters_paused_until = schedule(self._now)
 
 
-def _effective_ttl(message_ttl: int | None, ttl: int | None) -> int:
-    ttls = [value for value in (message_ttl, ttl) if value is not None]
-    return min(ttls, default=NEVER)
+def _effective_ttl(ttl: int | None, max_ttl: int) -> int:
+    return max_ttl if ttl is None else min(ttl, max_ttl)
 
 
 def _parse_expiration_ms(header: bytes) -> int | None:

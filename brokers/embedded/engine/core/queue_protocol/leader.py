@@ -389,6 +389,10 @@ class QueueLeader:
             settlement_entries[:0] = settlements.take_entries(now)
         self._entries_before_publishes = len(settlement_entries) if deduplicates else 0
         payloads = settlement_entries + publishes if deduplicates else publishes + settlement_entries
+        if limits.has_unrecorded_ttl and (publishes or self.state.messages) and limits.can_record_ttl():
+            ttl_entries = limits.take_ttl_entries()
+            payloads = ttl_entries + payloads
+            self._entries_before_publishes += len(ttl_entries)
         proposals: list[tuple[bytes, list[tuple[int, m.Message]]]] = [
             (payload, []) for payload in payloads + others
         ]

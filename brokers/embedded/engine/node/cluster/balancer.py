@@ -38,7 +38,9 @@ RETRY_AFTER_S = 60.0
 """Delay before a failed leadership transfer of a queue is retried."""
 MAX_REFUSAL_DELAY_S = 86_400.0
 """The delay doubles up to this value for a queue that does not become empty, because each attempt can pause it."""
-PREFERENCES_FORMAT = 17
+PREFERENCES_FORMAT, PINS_FORMAT = 17, 18
+PIN_TTL_S = 30.0
+"""A pin ends this long after its node has stopped leading the queue, and therefore renewing the pin."""
 WINDOW_S, WINDOW_COUNT = 1.5, 4
 """The length of a traffic sample, and the number of consecutive samples that a preference needs."""
 PREFERENCE_TTL_S = 600.0
@@ -74,6 +76,8 @@ class Balancer:
         self._preferences: dict[int, tuple[list[int], float]] = {}
         """The preferred nodes of each recently busy queue, and the time at which they expire."""
         self._held_until: dict[int, float] = {}
+        self._pinned_until: dict[tuple[int, int], float] = {}
+        """When each operator's choice of a leader expires, by Raft group and node."""
         self._refusals: dict[int, tuple[float, float]] = {}
         """The time of the last attempt and the delay after it, for each queue that did not become empty."""
         self._eligible: set[int] = set()
@@ -102,9 +106,11 @@ class Balancer:
         preferences = {group: nodes for group, (nodes, _) in self._preferences.items()}
         return plan_placement(leaders, self._replicas(), self.eligible_nodes, preferences, excluded, held)
 
-    def hold(self, group: int) -> None:
-        """Keep a queue's leader from following its traffic for ``HOLD_S``."""
-        self._announce(Notice(held=group))
+    def pin(self, group: int, node: int) -> None:
+        """Exclude a queue from automatic balancing for as long as ``node`` leads it and is eligible."""
+        self._announce(
+            Notice(pinned=[(group, node)]) if self._peers.format >= PINS_FORMAT else Notice(held=group)
+        )
 
     def _announce(self, notice: Notice) -> None:
         if self._peers.format >= PREFERENCES_FORMAT:
@@ -113,6 +119,7 @@ class Balancer:
 
     def on_notice(self, notice: Notice) -> None:
         now = self._scheduler.now()
+        self._pinned_until |= dict.fromkeys(notice.pinned, now + PIN_TTL_S)
         if notice.held:
             self._held_until[notice.held] = now + HOLD_S
         for group, nodes in notice.preferences.items():
@@ -140,6 +147,7 @@ class Balancer:
             group: item for group, item in self._preferences.items() if item[1] > now and group in by_group
         }
         self._held_until = {group: deadline for group, deadline in self._held_until.items() if deadline > now}
+        self._pinned_until = {pin: deadline for pin, deadline in self._pinned_until.items() if deadline > now}
         self._refusals = {group: item for group, item in self._refusals.items() if group in by_group}
         self._retry_at = {group: deadline for group, deadline in self._retry_at.items() if deadline > now}
 
@@ -201,6 +209,13 @@ class Balancer:
             self._held_until.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
+            # The renewal also informs the nodes that have restarted.
+            if pins := [
+                (group, node)
+                for group, node in self._pinned_until
+                if node == self._me == self._queues.leader_of(group)
+            ]:
+                self._announce(Notice(pinned=pins))
             self._expire(now)
             self._sample_traffic()
             # Every node tracks this, because any of them can become the metadata leader.
@@ -224,13 +239,21 @@ class Balancer:
         eligible, now = self.eligible_nodes, self._scheduler.now()
         refused = {group for group, (at, delay_s) in self._refusals.items() if now < at + delay_s}
         versions = self._metadata.generation, self._queues.hello_count
-        inputs = versions, eligible, refused, len(self._retry_at), len(self._held_until)
+        inputs = (
+            versions,
+            eligible,
+            refused,
+            len(self._retry_at),
+            len(self._held_until),
+            len(self._pinned_until),
+        )
         if inputs == self._balanced_at:
             return
         leaders = self._leaders()
         if is_balanced(leaders, eligible):
             self._is_repairing = False
         excluded = {*self._retry_at, *(() if self._is_repairing else refused)}
+        excluded.update(group for group, _ in self._pinned_until if leaders.get(group) in eligible)
         moves = self._plan(leaders, excluded=excluded, held={*self._held_until, *refused})
         following = [
             move
@@ -239,7 +262,9 @@ class Balancer:
         ]
         if not moves:
             self._balanced_at = inputs
-            self._is_repairing &= bool(self._retry_at)  # The replicas may not allow a balance.
+            # The replicas may not allow a balance. The repair continues only if more queues will become movable.
+            has_ending_pins = any(leaders.get(group) != node for group, node in self._pinned_until)
+            self._is_repairing &= bool(self._retry_at) or has_ending_pins
             self._next_round_at += REPLAN_DELAY_PER_QUEUE_S * len(self._metadata.state.by_group)
             return
         # Only a skew that a fault has caused justifies redeliveries, and only of queues that do not become empty.
@@ -269,7 +294,8 @@ class Balancer:
         return completed
 
     async def _transfer(self, move: LeaderTransfer, if_empty: bool) -> bool:
-        if (info := self._metadata.state.by_group.get(move.group)) is None:
+        info = self._metadata.state.by_group.get(move.group)
+        if info is None or self._queues.leader_of(move.group) != move.source:  # The plan is outdated.
             return False
         command = api.TransferLeadership(
             self._directory.node_name(move.target),
@@ -290,5 +316,5 @@ class Balancer:
             return False
         self._refusals.pop(move.group, None)
         if move.group in self._preferences:
-            self.hold(move.group)
+            self._announce(Notice(held=move.group))
         return True

@@ -63,6 +63,8 @@ class Notice(msgspec.Struct, omit_defaults=True):
     """The preferred nodes of the busy queues that the sender leads, by Raft group ID. See ``Balancer``."""
     held: Annotated[int, Since(17)] = 0
     """The Raft group whose leader must not follow its traffic for a while."""
+    pinned: Annotated[list[tuple[int, int]], Since(18)] = []
+    """The Raft group and the node of each leader that an operator has chosen."""
 
 
 def send_notice(peers: Peers, nodes: Iterable[int], notice: Notice) -> None:

@@ -19,7 +19,7 @@ from brokers.embedded.engine.control.waits import REPORT_WAIT_AFTER_S, WaitReaso
 from brokers.embedded.engine.core.metadata.events import Reason
 from brokers.embedded.engine.core.metadata.site import LOCAL_VHOSTS
 from brokers.embedded.engine.core.pacing import STEP_S, WorkList
-from brokers.embedded.engine.core.queue.entries import CONSUMER_NODES, SINCE_FORMATS, EntryLost
+from brokers.embedded.engine.core.queue.entries import CONSUMER_NODES, SINCE_FORMATS, TTL, EntryLost
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
@@ -254,6 +254,7 @@ class Leaders:
         leader = replica.become_leader(leader_type, replica.term, [self._me, *peers], settings)
         self._set_state(replica, LeaderState.AWAITING_CONSUMERS)
         leader.publishes.is_held = partial(self.is_held, replica.group)
+        leader.limits.can_record_ttl = self._can_record_ttl
         leader.dispatcher.is_out_of_time = self._is_slice_over
         self._on_started(replica, leader)
         self._registry.mark_changed(replica.group)
@@ -441,6 +442,9 @@ class Leaders:
         if self._proposed_bytes >= GROWTH_CHECK_BYTES:
             self._proposed_bytes = 0
             self.on_growth()
+
+    def _can_record_ttl(self) -> bool:
+        return self._peers.format >= SINCE_FORMATS[TTL]
 
     def _is_slice_over(self) -> bool:
         return monotonic() >= self._slice_deadline

@@ -89,6 +89,7 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "keys": state.keys.to_ints().tolist(),
         "gate": list(state.gate),
         "jumps": state.jumps,
+        **({"ttls": state.ttls} if state.ttls else {}),  # Older releases must compute the same hash.
         "source": state.source,
         "deferred": [(batch.index, list(batch.positions.runs())) for batch in state.deferred],
     }
