@@ -15,7 +15,7 @@ from allauth.mfa.models import Authenticator
 from allauth.mfa.totp.internal.auth import format_hotp_value, hotp_value, yield_hotp_counters_from_time
 from asgiref.sync import async_to_sync
 from channels.testing import WebsocketCommunicator
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import connection
 from django.test import Client, RequestFactory
@@ -23,8 +23,9 @@ from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
 from brokers.features.backups.console_database import write_copy
-from brokers.framework.db.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
+from brokers.framework.db.encrypted_fields import DecryptionError, decrypt, encrypt, mask_secrets
 from brokers.models import Cluster, Operation
+from brokers.system.secret_url import MASK
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User
@@ -48,7 +49,7 @@ FORM = {"typed": KEY[1], "until": "10", "reason": "old"}
 
 @pytest.fixture(autouse=True)
 def _clear_cache(settings: Any) -> None:
-    cache.clear()
+    caches["local"].clear()
 
 
 @pytest.fixture
@@ -455,10 +456,10 @@ def test_cluster_secrets_never_leak_and_survive_key_rotation(
 
 
 def test_secrets_are_masked() -> None:
-    before = {"password": "x", "url": "http://me:pw@host/", "list": [{"api_key": "y"}], "port": 5}
+    before = {"password": "x", "urls": "http://me:p w@host/", "list": [{"api_key": "y"}], "port": 5}
     result = mask_secrets(before)
     assert result == {
-        "password": MASK, "url": f"http://me:{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
+        "password": MASK, "urls": f"http://{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
     }  # fmt: skip
 
 
