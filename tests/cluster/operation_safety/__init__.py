@@ -1,0 +1,1 @@
+"""Every operation, with every token scope, in every state of a cluster. See docs/testing.md."""
