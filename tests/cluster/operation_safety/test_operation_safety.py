@@ -82,6 +82,7 @@ class Matrix:
         before, self.inventory = self.inventory, self.site.take_inventory()
         missing = find_missing(before, self.inventory)
         self.violations += find_violations(missing, attempts)
+        print("T violations", *find_violations(missing, attempts), sep="\nV ")
         for item in missing:
             self._removed_kinds[attempts[0].example.name if len(attempts) == 1 else item.vhost].add(item.kind)
 
@@ -124,14 +125,14 @@ class Matrix:
                 self.violations.append(f"{attempt}: expected the removal of a {example.removes}")
 
     def start_background_operations(self) -> list[Attempt]:
-        """Start the background operations with full authority, and leave them open."""
+        """Start the destructive background operations with full authority, and leave them open."""
         examples = [
             example
-            for example in self.examples
-            if isinstance(OPERATION_TYPES[example.type], BackgroundOperation) and example in VHOST_EXAMPLES
+            for example in VHOST_EXAMPLES
+            if isinstance(OPERATION_TYPES[example.type], BackgroundOperation) and example.removes
         ]
         attempts = self.site.map(partial(self.site.start, token=FULL_AUTHORITY), examples)
-        self.violations += [f"{a}: expected a start" for a in attempts if not (a.pk or a.example.refusal)]
+        self.violations += [f"{attempt}: expected a start" for attempt in attempts if not attempt.pk]
         return [attempt for attempt in attempts if attempt.pk]
 
     def continue_operations(self, attempts: Sequence[Attempt]) -> None:
