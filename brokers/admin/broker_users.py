@@ -26,6 +26,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.operation_dialog import MAX_REASON_LENGTH, plan_fingerprint
+from brokers.framework.ui.reauthentication import session_principal
 from brokers.models import BrokerUser, Cluster, Operation
 from brokers.text.naming import NameConverter
 
@@ -196,6 +197,7 @@ class BrokerUserAdmin(admin.ModelAdmin):
             if error_message:
                 messages.warning(request, f"{row.user.name}: {error_message}")
                 continue
+            row.cluster.principal = session_principal(request)
             password = secrets.token_urlsafe(18) if action.generates_password else ""
             try:
                 operation = runner.start(

@@ -18,6 +18,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
 from brokers.framework.operations.parameters import P, parse_parameters
+from brokers.framework.operations.risks import describe_effects
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
     Interrupted,
@@ -158,7 +159,8 @@ def add_backup_selection_options(parser: ArgumentParser) -> None:
 def format_plan(plan: Plan) -> str:
     """Return an operation's planned steps, warnings and risks as text, one per line."""
     risks = [f"Risk of {risk.type}: {risk.text}" for risk in plan.risks]
-    return "\n".join((*filter_lines(plan.as_json(), with_content=True), *plan.lines, *plan.warnings, *risks))
+    lines = (*filter_lines(plan.as_json(), with_content=True), *plan.lines, *plan.warnings, *risks)
+    return "\n".join((*lines, f"Effects: {'; '.join(describe_effects(plan.effects)) or 'none'}"))
 
 
 def run_and_report(command: BaseCommand, operation: Operation, as_json: bool) -> None:

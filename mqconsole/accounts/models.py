@@ -301,7 +301,7 @@ class ApiToken(models.Model):
             self.Scope.READ: {MANAGE, OPERATE, HANDLE_ALERTS},
             self.Scope.METRICS: {MANAGE, OPERATE, HANDLE_ALERTS, READ},
         }
-        return Principal(self.owner, clusters, frozenset(withheld[self.scope]))
+        return Principal(self.owner, clusters, frozenset(withheld[self.scope]), self.pk)
 
     @property
     def state(self) -> str:

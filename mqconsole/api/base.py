@@ -6,7 +6,7 @@ header, which browsers never send automatically.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Annotated, Final, Self
 
@@ -120,7 +120,8 @@ class BearerToken(HttpAuthBase):
         url_params = request.resolver_match.kwargs if request.resolver_match else {}
         if "cluster" not in url_params:
             return Caller(token, None)
-        return Caller(token, authorized_cluster(token.principal, self._requirements, url_params))
+        principal = replace(token.principal, step_up=lambda _authority: require_reauthentication(token))
+        return Caller(token, authorized_cluster(principal, self._requirements, url_params))
 
 
 def require_scope(token: ApiToken, scope: ApiToken.Scope) -> None:

@@ -10,10 +10,13 @@ from django.http import Http404
 from ninja import Header, Query, Router, Status
 from pydantic import BaseModel, Field, create_model, model_validator
 
+from brokers.domain.counts import Accuracy
+from brokers.domain.effects import Action, Kind
 from brokers.domain.errors import RequestRejected
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations import (
     OPERATION_TYPES,
+    guard,
     is_controllable,
     original_messages,
     quoted_queue,
@@ -37,7 +40,6 @@ from mqconsole.api.base import (
     PageSize,
     RequestSchema,
     ResponseSchema,
-    require_reauthentication,
 )
 
 MAX_IDEMPOTENCY_KEY_LENGTH: Final = 64
@@ -97,7 +99,17 @@ class RiskDetail(ResponseSchema):
     text: str
 
 
+class EffectDetail(ResponseSchema):
+    action: Action
+    kind: Kind
+    subject: dict[str, str | None] = Field(description="The `vhost` and the `name`. Null stands for any.")
+    count: int | None
+    accuracy: Accuracy
+    cause: str = Field(description="The cause of a side effect, which is also listed in `risks`.")
+
+
 class PlanDetail(ResponseSchema):
+    effects: list[EffectDetail] = Field(description="The effects determine the required token scope.")
     lines: list[str] = Field(description="The changes that the operation makes.")
     warnings: list[str]
     risks: list[RiskDetail] = Field(
@@ -211,8 +223,8 @@ def start_operation(
 
     A short operation has finished when the response arrives. A dry run needs the same permissions as the operation.
 
-    Irreversible operations, and those that change broker access, retention or backups, require the `admin` scope
-    and a recent call to `/reauthenticate`.
+    A plan that can delete, drop or alter anything, or that changes broker access, retention or backups, requires
+    the `admin` scope and a recent call to `/reauthenticate`.
 
     A repeated request with the same `Idempotency-Key` starts nothing and returns the first operation (200).
     Reusing a key for another operation type or cluster returns 422.
@@ -235,11 +247,11 @@ def start_operation(
         params = parse_parameters(kind, body.params or {})
     except ValueError as error:
         raise _invalid(str(error)) from None
-    if not body.dry_run and kind.is_destructive(params):
-        require_reauthentication(token)
     plan = _plan(kind, target_cluster, params)
     if body.dry_run:
         return Status(200, DryRunResult(plan=_plan_detail(plan.as_json(), with_content=True)))
+    if plan.risks:  # Do not ask for an acceptance that this token cannot give.
+        guard.authorize_effects(target_cluster.principal, plan.effects)
     if plan.refusal:
         raise ApiError(409, "rejected", plan.refusal)
     try:
@@ -278,7 +290,10 @@ def get_operation(request: ApiRequest, cluster: str, pk: int) -> OperationDetail
     "/clusters/{slug:cluster}/operations/{int:pk}/control", auth=RUN_OPERATIONS, response=OperationDetail
 )
 def control_operation(request: ApiRequest, cluster: str, pk: int, body: ControlRequest) -> OperationDetail:
-    """Pause, resume or cancel a background operation, or change its rate limit. Requires the `operate` scope."""
+    """Pause, resume or cancel a background operation, or change its rate limit. Requires the `operate` scope.
+
+    `resume` and `set-rate` require the same scope and re-authentication as starting the operation.
+    """
     operation = _get_operation_or_404(request.auth.cluster, pk)
     request.auth.cluster.authorize(requirements_of(operation))
     if not is_controllable(operation):
@@ -322,6 +337,7 @@ def _plan_detail(plan: Mapping[str, Any], *, with_content: bool = False) -> Plan
             str(line) for line in (*filter_lines(plan, with_content=with_content), *plan.get("lines", ()))
         ],
         warnings=[str(warning) for warning in plan.get("warnings", ())],
+        effects=[EffectDetail.model_validate(effect) for effect in plan.get("effects", ())],
         risks=[RiskDetail.model_validate(risk) for risk in plan.get("risks", ())],
         rejection_reason=str(plan.get("refusal", "")),
     )

@@ -119,9 +119,6 @@ class DrillView(OperationView):
         return _("Failover drill of %s") % format_target(target.title)
 
     def confirmation_text(self, form: QueryDict) -> str:
-        """Require the names of the affected nodes, or of the cluster, for any fault but a leadership transfer."""
-        if form.get("fault", "transfer") == "transfer":
-            return ""
         if self.scope == "cluster":
             return self.cluster.slug
         try:

@@ -10,7 +10,7 @@ from django.http import QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from brokers.features.retention.operations import RULES, SetRetention, retention_periods, shortened_kinds
+from brokers.features.retention.operations import RULES, SetRetention, retention_periods
 from brokers.framework.live.state import State
 from brokers.framework.operations.base import OperationType
 from brokers.framework.permissions.authorization import MANAGE
@@ -72,13 +72,7 @@ class SetRetentionView(AccessControlView):
         return {"rows": rows, "units": [(unit, label) for unit, (label, _seconds) in TIME_UNITS.items()]}
 
     def confirmation_text(self, form: QueryDict) -> str:
-        try:
-            changes = self.parameters(form).changes()
-        except ValueError:
-            return ""
-        before = retention_periods()
-        after = before | {kind: timedelta(seconds=seconds) for kind, seconds in changes.items()}
-        return "delete" if shortened_kinds(before, after) else ""
+        return "delete"
 
 
 def _validate_unit(name: str) -> str:

@@ -80,10 +80,6 @@ class SiteOperationView(OperationView):
     def clean_addresses(self, form: QueryDict) -> list[str]:
         return form.get("addresses", "").replace(",", " ").split()
 
-
-class TypedConfirmationView(SiteOperationView):
-    """A dialog in which the user must type the cluster's name, and give a reason."""
-
     def confirmation_text(self, form: QueryDict) -> str:
         return get_state(self.cluster).cluster_name or self.cluster.name
 
@@ -105,17 +101,17 @@ class FollowPrimaryView(SiteOperationView):
     inputs = ("invitation", "addresses")
 
 
-class SwitchoverView(TypedConfirmationView):
+class SwitchoverView(SiteOperationView):
     kind = Switchover()
 
 
-class PromoteView(TypedConfirmationView):
+class PromoteView(SiteOperationView):
     kind = Promote()
     inputs = ("force", "skip_wait")
     has_live_preview = True
 
 
-class RejoinView(TypedConfirmationView):
+class RejoinView(SiteOperationView):
     kind = Rejoin()
 
 
@@ -129,9 +125,9 @@ class MaxLagView(SiteOperationView):
     has_live_preview = True
 
 
-class ContinueAloneView(TypedConfirmationView):
+class ContinueAloneView(SiteOperationView):
     kind = ContinueAlone()
 
 
-class DetachStandbyView(TypedConfirmationView):
+class DetachStandbyView(SiteOperationView):
     kind = DetachStandby()

@@ -7,7 +7,8 @@
 - Run: the execution of a confirmed plan. Afterward, ``verify_result`` reads the outcome back from the cluster.
 - Step and cursor: a background operation runs in a Celery worker and yields steps (checkpoints). The cursor of a
   step is the JSON state from which another worker can resume.
-- Risk: a way in which messages could be lost, reordered, altered or duplicated. The user must accept it.
+- Effect: one action of a plan on messages or objects. ``guard`` derives the required authority from the effects.
+- Risk: a side effect that could lose, reorder, alter or duplicate messages. The user must accept it.
 
 By convention, ``cluster`` is the adapter that talks to the broker, and ``row`` is the cluster's database row.
 """

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field, replace
 from functools import wraps
 from itertools import chain
-from typing import Any, ClassVar, Final, Generic, TypeVar, final
+from typing import Any, ClassVar, Final, Generic, TypeVar, final, get_args
 
 from django.utils.functional import Promise
 
@@ -17,6 +17,7 @@ from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
+from brokers.domain.effects import UNDECLARED, Effect, ReplicatedKind, merge_subjects
 from brokers.domain.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
@@ -28,7 +29,7 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import P, Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.risks import Risk, risk_refusal, types_of
+from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
 from brokers.framework.permissions.authorization import (
     CLUSTER,
     SELECTED_QUEUES,
@@ -46,6 +47,7 @@ WRITES_QUEUES: Final = Access(writes=(SELECTED_QUEUES,))
 READS_CLUSTER: Final = Access(reads=(CLUSTER,))
 WRITES_CLUSTER: Final = Access(writes=(CLUSTER,))
 ADMINISTERS_CLUSTER: Final = Access(administers=(CLUSTER,))
+MAX_STORED_EFFECTS: Final = 1000
 NO_PARAMETERS: Final[Any] = Parameters()
 """The default of ``Plan.params``, for operations that have no parameters."""
 
@@ -70,14 +72,21 @@ class Plan(Generic[P]):
     refusal: str = ""
     messages: Sequence[Message] = ()
     """A sample of the affected messages for the dialog. It is not stored."""
-    risks: tuple[Risk, ...] = ()
-    """Ways in which messages could be damaged. The framework sets ``refusal`` unless all of them are accepted."""
+    effects: Sequence[Effect] = UNDECLARED
+    """Everything that the run does, starting with its purpose. Risks and the authority follow from this."""
     filters: tuple[Filter, ...] = ()
     """Every criterion of a selective operation, so that it cannot be mistaken for one that affects everything."""
 
+    @property
+    def risks(self) -> tuple[Risk, ...]:
+        """The side effects. The framework sets ``refusal`` unless all of them are accepted."""
+        return risks_of(self.effects)
+
     def as_json(self) -> dict[str, Any]:
         """Return the plan as it is stored with the operation."""
+        effects = self.effects if len(self.effects) <= MAX_STORED_EFFECTS else merge_subjects(self.effects)
         return {
+            "effects": [effect.as_json() for effect in effects],
             "filters": self.filters,
             "lines": self.lines,
             "warnings": self.warnings,
@@ -145,15 +154,16 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
                 record_message_access(row, "searched", self.queues(params)[0], preview=self.name)
             try:
                 refuse_if(cluster.unsupported_capabilities.get(self.required_capability, ""))
-                _refuse_on_standby(self, cluster, params)
                 result = plan(self, row, cluster, params)
                 if result.refusal:
-                    return result
+                    return result if result.risks else replace(result, effects=())
                 row.authorize(self.requirements(row, result.params))
-                risks = (*result.risks, *self.assess_risks(row, cluster, result.params))
+                declared = result.effects or UNDECLARED
+                _refuse_on_standby(cluster, declared)
+                effects = (*declared, *self.side_effects(row, cluster, result.params))
             except PreconditionFailed as error:
                 span.set_attributes(refusal=str(error))
-                return Plan(refusal=str(error), params=params)
+                return Plan(refusal=str(error), params=params, effects=())
             # A search has been authorized and audited above.
             if not params.is_search and any(item.get("content") for item in result.filters):
                 queue = self.queues(params)[0]
@@ -166,16 +176,16 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
             if self.confinement_note and not row.allows(WRITES_CLUSTER):
                 result = replace(result, lines=(*result.lines, _(self.confinement_note)))
             warnings = tuple(dict.fromkeys((*result.warnings, *cluster.release_warnings())))
-            return _with_risks(replace(result, warnings=warnings), risks, params)
+            return _with_risks(replace(result, warnings=warnings, effects=effects), params)
 
     return wrapper
 
 
-def _refuse_on_standby(kind: OperationType[P], cluster: Cluster, params: P) -> None:
+def _refuse_on_standby(cluster: Cluster, effects: Sequence[Effect]) -> None:
     """Refuse a change of replicated data unless the site is the primary. Site-local virtual hosts are exempt."""
-    if not kind.changes_replicated_data:
+    if effects[0].action == "read" or effects[0].kind not in get_args(ReplicatedKind):
         return
-    vhosts = {vhost for vhost, _name in kind.queues(params)} or {getattr(params, "vhost", "")}
+    vhosts = {effect.vhost for effect in effects}
     if not vhosts <= LOCAL_VHOSTS and cluster.site_role() != "primary":
         raise PreconditionFailed(
             _(
@@ -184,14 +194,15 @@ def _refuse_on_standby(kind: OperationType[P], cluster: Cluster, params: P) -> N
         )
 
 
-def _with_risks(plan: Plan[P], risks: tuple[Risk, ...], params: P) -> Plan[P]:
-    """Add ``risks`` to ``plan``, and refuse it unless ``params`` accept all of them."""
+def _with_risks(plan: Plan[P], params: P) -> Plan[P]:
+    """Refuse ``plan`` unless ``params`` accept all of its risks, and limit the acceptance to these risks."""
     if accepted := params.accept_risks:  # The run checks them again, because settings can change.
-        plan = replace(plan, params=plan.params.replace(accept_risks=accepted))
-    if not risks:
+        ids = sorted({risk_id(effect) for effect in plan.effects if effect.cause})
+        plan = replace(plan, params=plan.params.replace(accept_risks=accepted, confirmed_risks=ids))
+    if not plan.risks:
         return plan
-    basis = {**plan.basis, "risks": types_of(risks)}
-    return replace(plan, risks=risks, refusal=risk_refusal(risks, params), basis=basis)
+    basis = {**plan.basis, "risks": types_of(plan.risks)}
+    return replace(plan, refusal=risk_refusal(plan.effects, params), basis=basis)
 
 
 class OperationType(ABC, Generic[P]):
@@ -208,10 +219,6 @@ class OperationType(ABC, Generic[P]):
     """The resources that the user needs permission for. If this is empty, all users are denied."""
     required_capability: ClassVar[Capability | None] = None
     """The capability that the cluster must have. Without it, the plan is refused with the cluster's reason."""
-    changes_replicated_data: ClassVar[bool] = False
-    """True if the operation changes messages or definitions, so that only a primary site can run it."""
-    irreversible: ClassVar[bool] = False
-    """True if the user must re-authenticate to start the operation."""
     target_template: ClassVar[str] = "the cluster"
     """Format string for the target, with parameter names in braces."""
     success_message: ClassVar[str] = ""
@@ -241,10 +248,6 @@ class OperationType(ABC, Generic[P]):
         Only one operation of each type can be in progress on the same target.
         """
         return self.target_template.format_map(dict(params))
-
-    def is_destructive(self, params: P) -> bool:
-        """Return whether a run with these parameters is irreversible."""
-        return self.irreversible
 
     def queues(self, params: P) -> Sequence[QueueKey]:
         """Return the queues that the operation acts on. Permission checks use them for ``SELECTED_QUEUES``."""
@@ -284,8 +287,8 @@ class OperationType(ABC, Generic[P]):
     def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
         """Run the operation and return a JSON-serializable result. Raises ``ClusterError``."""
 
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Risk]:
-        """Return the ways in which the operation could lose or damage messages. Raises ``ClusterError``."""
+    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
+        """Return further effects that depend on the cluster's current state. Raises ``ClusterError``."""
         return ()
 
     @abstractmethod
@@ -378,8 +381,6 @@ class BackgroundOperation(OperationType[P]):
     """True if the step notes are instructions for the user, so commands print all of them."""
     cancels_on_interrupt: ClassVar[bool] = False
     """True if Ctrl-C in a command cancels the operation instead of pausing it, because a new run can replace it."""
-    deletes_messages: ClassVar[bool] = False
-    """True if the steps delete messages without keeping a copy. They then never continue from outdated progress."""
 
     @abstractmethod
     def steps(self, cluster: Cluster, job: Job[P]) -> Generator[Step, None, dict[str, Any]]:
@@ -390,6 +391,10 @@ class BackgroundOperation(OperationType[P]):
         ``finally``. After one of ``RETRYABLE_ERRORS``, the worker waits and
         resumes from the last step. Any other ``ClusterError`` fails the operation.
         """
+
+    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
+        """Return the ``side_effects`` of the remaining work. The guard checks them before each attempt."""
+        return self.side_effects(row, cluster, job.params)
 
     def check_resume(self, params: P) -> None:
         """Raise ``ClusterError`` if this process's settings would fail the operation, so that it stays paused."""

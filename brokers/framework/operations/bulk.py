@@ -182,7 +182,6 @@ class BackgroundBulkOperation(BackgroundOperation[Queues]):
         self.name = inner.name + BACKGROUND_TYPE_SUFFIX  # type: ignore[misc]  # set per instance, from ``inner``
         self.title = inner.title  # type: ignore[misc]  # set per instance
         self.access = inner.access  # type: ignore[misc]  # set per instance
-        self.deletes_messages = inner.irreversible  # type: ignore[misc]  # set per instance
 
     def target(self, params: Queues) -> str:
         return self.inner.target(params)

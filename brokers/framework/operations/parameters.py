@@ -117,9 +117,8 @@ class Parameters(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True, defer_build=True)
 
-    accept_risks: Internal[list[RiskType]] = Field(
-        default=[], description="Risks that the user has accepted."
-    )
+    accept_risks: list[RiskType] = Field(default=[], description="Accept the plan's risks of these types.")
+    confirmed_risks: Internal[list[str] | None] = Field(default=None, description="IDs of the plan's risks.")
     is_confined: Internal[bool] = Field(
         default=False, description="True if messages may be sent only to the queues that were authorized."
     )
@@ -170,11 +169,11 @@ class Parameters(BaseModel):
     def as_json(self) -> dict[str, Any]:
         """Return the value of ``Operation.params``: all public fields, and the internal fields that are set."""
         # All fields hold JSON types already. Pydantic's JSON mode would corrupt lone surrogates in keys.
-        return self.model_dump(include=self.public_fields().keys() | self.model_fields_set)
+        return self.public_values() | self.model_dump(include=self.model_fields_set)
 
     def public_values(self) -> dict[str, Any]:
-        """Return the values of the public fields, by name."""
-        return self.model_dump(include=set(self.public_fields()))
+        """Return the values of the operation's own public fields, by name."""
+        return self.model_dump(include=self.public_fields().keys() - {"accept_risks"})
 
     def reveal_secret(self) -> str:
         """Return the value of the secret field, or an empty string if there is none."""
@@ -188,14 +187,6 @@ class Parameters(BaseModel):
 
 
 P = TypeVar("P", bound=Parameters)
-
-
-class TransferParameters(Parameters):
-    """The parameters of an operation that transfers messages."""
-
-    accept_risks: list[RiskType] = Field(
-        default=[], description="Types of risk to accept in order to proceed."
-    )
 
 
 class VHostParameters(Parameters):

@@ -1,4 +1,4 @@
-"""Ways in which an operation could damage messages. The framework refuses a plan until its risks are accepted."""
+"""Describes effects, and derives risks from them. The framework refuses a plan until its risks are accepted."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from brokers.adapters.republishing import Alteration, describe_alteration
+from brokers.domain.counts import Count
+from brokers.domain.effects import Action, Effect, Kind, merge_subjects, side_effect
 from brokers.framework.operations.parameters import Parameters, RiskType
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop, join_texts
@@ -19,6 +21,29 @@ RISK_LABELS: Final[Mapping[RiskType, str]] = {
 }
 """The labels of the checkboxes in a dialog."""
 
+RISK_TYPES: Final[Mapping[Action, RiskType]] = {
+    "drop": "loss",
+    "delete": "loss",
+    "reorder": "reordering",
+    "alter": "alteration",
+    "duplicate": "duplication",
+}
+ACTION_LABELS: Final[Mapping[Action, str]] = {
+    "read": gettext_noop("Reads %s"), "create": gettext_noop("Creates %s"), "change": gettext_noop("Changes %s"),
+    "move": gettext_noop("Moves %s"), "republish": gettext_noop("Republishes %s"),
+    "reorder": gettext_noop("Can reorder %s"), "duplicate": gettext_noop("Can duplicate %s"),
+    "alter": gettext_noop("Alters %s"), "delete": gettext_noop("Deletes %s"), "drop": gettext_noop("Can drop %s"),
+    "interrupt": gettext_noop("Interrupts %s"), "restore": gettext_noop("Restores %s"),
+}  # fmt: skip
+KIND_LABELS: Final[Mapping[Kind, str]] = {
+    "message": gettext_noop("messages"), "history": gettext_noop("histories"), "queue": gettext_noop("queues"),
+    "exchange": gettext_noop("exchanges"), "binding": gettext_noop("bindings"), "policy": gettext_noop("policies"),
+    "link": gettext_noop("links"), "vhost": gettext_noop("virtual hosts"), "user": gettext_noop("users"),
+    "permission": gettext_noop("permissions"), "session": gettext_noop("sessions"), "node": gettext_noop("nodes"),
+    "connection": gettext_noop("connections"), "leader": gettext_noop("leaders"), "site": gettext_noop("sites"),
+    "replica": gettext_noop("replicas"), "backup": gettext_noop("backups"), "cluster": gettext_noop("clusters"),
+    "schedule": gettext_noop("backup settings"), "retention": gettext_noop("retained data"),
+}  # fmt: skip
 MAX_RISKS_IN_REFUSAL: Final = 10
 
 
@@ -30,28 +55,66 @@ class Risk:
     text: str
 
 
+def describe_effects(effects: Iterable[Effect]) -> list[str]:
+    """Return a short summary of each type of effect, such as "Deletes messages: 200"."""
+    summaries = []
+    for effect in merge_subjects(effect for effect in effects if not effect.count.is_zero):
+        prefix = "~" if effect.count.accuracy == "estimated" else ""
+        count = f"{prefix}{effect.count.known_part:,}" if effect.count.is_known else _("number unknown")
+        summaries.append(join_texts(": ", (ACTION_LABELS[effect.action] % KIND_LABELS[effect.kind], count)))
+    return list(dict.fromkeys(summaries))
+
+
+def risks_of(effects: Iterable[Effect]) -> tuple[Risk, ...]:
+    return tuple(
+        dict.fromkeys(Risk(RISK_TYPES[effect.action], effect.text) for effect in effects if effect.cause)
+    )
+
+
+def risk_id(effect: Effect) -> str:
+    """Identify a side effect by its cause and its queue. Counts and texts change while a queue is in use."""
+    return ascii((effect.action, effect.cause, effect.vhost, effect.name))
+
+
 def types_of(risks: Iterable[Risk]) -> list[RiskType]:
     """Return the distinct types of ``risks``, the most severe first."""
     present = {risk.type for risk in risks}
     return [risk_type for risk_type in RISK_LABELS if risk_type in present]
 
 
-def risks_of_alterations(counts: Mapping[Alteration, int]) -> tuple[Risk, ...]:
-    """Return a ``Risk`` for each way in which messages would be altered. ``counts`` has the messages affected."""
-    return tuple(
-        Risk("alteration", describe_alteration(alteration, count))
+def risks_of_alterations(
+    counts: Mapping[Alteration, int], *, covers_uninspected: bool = False
+) -> list[Effect]:
+    """Return a side effect for each way in which messages would be altered. ``counts`` has the messages affected.
+
+    With ``covers_uninspected``, the user accepts that risk for the messages that the plan could not inspect.
+    """
+    risks = [
+        side_effect(
+            "alter", "republishing", describe_alteration(alteration, count), count=Count.estimated(count)
+        )
         for alteration, count in counts.items()
         if count
-    )
+    ]
+    text = _("Messages that were not inspected can lose user_id, CC or BCC.")
+    return risks or ([side_effect("alter", "republishing", text)] if covers_uninspected else [])
 
 
-def is_accepted(risk_type: RiskType, params: Parameters) -> bool:
-    return risk_type in params.accept_risks
+def allows_alteration(params: Parameters) -> bool:
+    return is_accepted(side_effect("alter", "republishing", ""), params)
 
 
-def risk_refusal(risks: Iterable[Risk], params: Parameters) -> str:
-    """Return the reason to refuse the ``risks`` that ``params.accept_risks`` does not cover, or ``""``."""
-    unaccepted = [risk for risk in risks if not is_accepted(risk.type, params)]
+def is_accepted(effect: Effect, params: Parameters) -> bool:
+    """Return whether the user accepts a side effect: by its type in a plan, and later only as planned."""
+    risk_type, confirmed = RISK_TYPES[effect.action], params.confirmed_risks
+    # For the texts and the types, see ``guard.confirmed_params``.
+    is_planned = confirmed is None or not {risk_id(effect), effect.text, risk_type}.isdisjoint(confirmed)
+    return is_planned and risk_type in params.accept_risks
+
+
+def risk_refusal(effects: Iterable[Effect], params: Parameters) -> str:
+    """Return the reason to refuse the side effects that ``params`` do not accept, or ``""``."""
+    unaccepted = risks_of(effect for effect in effects if effect.cause and not is_accepted(effect, params))
     if not unaccepted:
         return ""
     sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]

@@ -13,7 +13,13 @@ from django.db.models import Q
 from django.utils import timezone, translation
 
 from brokers.domain.errors import ClusterError, RequestRejected
-from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
+from brokers.framework.operations import (
+    OPERATION_TYPES,
+    background_type_names,
+    guard,
+    requirements_of,
+    worker,
+)
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.confinement import adapter_for
@@ -66,12 +72,14 @@ def confirm(
     """Record that ``created_by`` confirmed ``plan``, without changing the cluster.
 
     Raises ``AlreadyInProgress``, and ``AccessDenied`` if ``created_by`` or the principal of ``cluster`` lacks a
-    required permission.
+    required permission. ``guard.authorize_effects`` can raise too.
     """
     principal = cluster.principal or (None if created_by is None else Principal(created_by))
     username = "" if created_by is None else created_by.get_username()
     plan = replace(plan, params=kind.with_requester(kind.load(plan.params), username, reason))
     authorize(principal, cluster.slug, kind.requirements(cluster, plan.params))
+    refuse_if(plan.refusal)
+    guard.authorize_effects(principal, plan.effects)
     if principal is not None and not principal.scope(OPERATE, cluster.slug).is_whole_cluster:
         plan = replace(plan, params=plan.params.replace(is_confined=True))
     kind = kind.executor_for(plan.params)
@@ -84,7 +92,7 @@ def confirm(
                 cluster=cluster,
                 target=target,
                 params=plan.params.as_json(),
-                plan=plan.as_json(),
+                plan=plan.as_json() | guard.record_authorizer(principal),
                 state=Operation.State.CONFIRMED,
                 created_by=created_by,
                 reason=reason,
@@ -103,7 +111,6 @@ def plan_and_confirm(
 ) -> Operation:
     """Plan and confirm an operation without showing the plan. Raises ``ClusterError`` if it is refused."""
     plan = kind.plan(cluster, cluster.adapter(), kind.load(params))
-    refuse_if(plan.refusal)
     return confirm(kind, cluster, plan, **options)
 
 

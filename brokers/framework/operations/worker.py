@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
-from brokers.framework.operations import OPERATION_TYPES, background_type_names
+from brokers.framework.operations import OPERATION_TYPES, background_type_names, guard
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
@@ -39,6 +39,8 @@ RETRY_TIMEOUT_S: Final = 120.0
 """Time without progress, while the cluster is unavailable, after which an operation fails."""
 SLEEP_INTERVAL_S: Final = 0.25
 """Interval at which a sleeping run checks for pause and cancel requests."""
+AUTHORIZATION_INTERVAL_S: Final = 2.0
+"""Interval at which a run checks that its user still has the permissions for it."""
 POLL_INTERVAL_S: Final = 0.5
 """Interval at which ``run_to_completion`` polls an operation that another process runs."""
 MAX_DELETION_IDLE_TIME: Final = timedelta(minutes=10)
@@ -126,7 +128,7 @@ def _fail_deletions(queryset: QuerySet[Operation]) -> None:
     queryset = queryset.filter(state__in=Operation.OPEN_STATES)
     for operation in queryset.all():
         kind = OPERATION_TYPES.get(operation.kind)
-        if isinstance(kind, BackgroundOperation) and kind.deletes_messages:
+        if isinstance(kind, BackgroundOperation) and guard.is_deletion(operation):
             queryset.filter(pk=operation.pk).update(
                 state=State.FAILED,
                 error=_(
@@ -170,6 +172,7 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
 
     Raises ``ClusterError``, and changes nothing, if the operation cannot continue with this process's settings.
     """
+    guard.authorize_continuation(operation.cluster.principal, operation)
     kind = OPERATION_TYPES.get(operation.kind)
     if isinstance(kind, BackgroundOperation):
         kind.check_resume(kind.load(operation.params))
@@ -187,6 +190,7 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
 
 def set_rate(operation: Operation, rate: int | None) -> None:
     """Limit the operation to ``rate`` units per second from its next step. None removes the limit."""
+    guard.authorize_continuation(operation.cluster.principal, operation)
     _fail_idle_deletion(operation.pk)
     Operation.objects.filter(pk=operation.pk).update(rate=rate, changed=timezone.now())
 
@@ -261,6 +265,7 @@ class _Attempt:
         self._operation = operation
         self._on_step = on_step
         self._span = span
+        self._authorized_until = 0.0
         # The previous lease may have expired in the middle of a step.
         self._was_interrupted = kind.runs_on_cluster or operation.attempts > 0
         self._generator: Generator[Step, None, dict[str, Any]] | None = None
@@ -305,6 +310,8 @@ class _Attempt:
             self._kind.rollback(cluster, operation.cursor)
         if self._handle_stop_request():
             return False
+        effects = self._kind.remaining_effects(operation.cluster, cluster, self._job)
+        guard.refuse_new_effects(operation, self._job.params, list(effects))
         steps = self._generator = self._kind.steps(cluster, self._job)
         try:
             while True:
@@ -337,7 +344,7 @@ class _Attempt:
         operation = self._operation
         return Job(
             operation.pk,
-            self._kind.load(operation.params),
+            self._kind.load(guard.confirmed_params(operation)),
             operation.cursor,
             operation.rate,
             self._was_interrupted,
@@ -361,6 +368,14 @@ class _Attempt:
     def _handle_stop_request(self, is_uninterruptible: bool = False) -> bool:
         """Apply a pending pause or cancel request. Return whether it ends this attempt."""
         operation = self._operation
+        if time.monotonic() >= self._authorized_until:
+            self._authorized_until = time.monotonic() + AUTHORIZATION_INTERVAL_S
+            operation.refresh_from_db(fields=["plan"])
+            if not guard.is_still_authorized(operation):
+                self._write(
+                    step=_("Its user or API token has lost the permission. Another user can resume it.")
+                )
+                pause(operation)
         operation.refresh_from_db(fields=["control_request", "rate"])
         if operation.control_request == Operation.ControlRequest.CANCEL:
             self._halt()

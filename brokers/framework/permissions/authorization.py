@@ -7,14 +7,15 @@ stored results and downloads all go through it. See docs/decisions/0083-authoriz
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext, gettext_lazy
 
+from brokers.domain.effects import Authority
 from brokers.framework.permissions.permission_scope import WHOLE_CLUSTER, Scope
 from brokers.text.patterns.wildcards import EVERYTHING, matcher
 
@@ -111,6 +112,9 @@ class Principal:
     """The slugs of the only clusters that the token is valid for, or None if there is no such restriction."""
     withheld: frozenset[str] = frozenset()
     """Permissions that the token's scope excludes even if the user has them."""
+    token_id: int | None = None
+    step_up: Callable[[Authority], None] | None = field(default=None, compare=False)
+    """Raises unless the request has proven an authority. Without it, only harmless operations are allowed."""
 
     def scope(self, permission: str, cluster: str) -> Scope:
         """Return the queues of the cluster with the slug ``cluster`` for which ``permission`` is granted.

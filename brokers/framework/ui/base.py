@@ -30,7 +30,7 @@ from brokers.framework.permissions.authorization import (
     authorize,
 )
 from brokers.framework.ui.downloads import lines_download
-from brokers.framework.ui.reauthentication import StepUpMixin
+from brokers.framework.ui.reauthentication import StepUpMixin, session_principal
 from brokers.models import Cluster
 from brokers.text import csv_export
 from brokers.text.naming import queue_name
@@ -56,7 +56,7 @@ class ClusterView(StepUpMixin, View):
         self.names: dict[str, str] = {name: value for name, value in kwargs.items() if name != "cluster"}
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        self.cluster = authorized_cluster(Principal(request.user), self.requirements(), kwargs)
+        self.cluster = authorized_cluster(session_principal(request), self.requirements(), kwargs)
         restart_if_reconfigured(self.cluster)
         if self.required_capability is not None and (
             reason := self.cluster.adapter().unsupported_capabilities.get(self.required_capability)

@@ -18,11 +18,12 @@ from django.utils.encoding import escape_uri_path
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 
+from brokers.domain.effects import Authority, required_authority
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.framework.live.query_cache import query_cache
-from brokers.framework.operations import OPERATION_TYPES, runner
+from brokers.framework.operations import OPERATION_TYPES, guard, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
-from brokers.framework.operations.risks import RISK_LABELS, types_of
+from brokers.framework.operations.risks import RISK_LABELS, RISK_TYPES, describe_effects, risk_id, types_of
 from brokers.framework.permissions.authorization import AccessDenied, Requirement
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_whole_number
@@ -47,8 +48,6 @@ class OperationView(ClusterView):
     """The label of the submit button, if it differs from the operation's title."""
     title: ClassVar[str | Promise]
     """The dialog's heading. ``%s`` is replaced by ``target()``, and ``%(user)s`` by that URL parameter."""
-    confirmation_kwarg: ClassVar[str] = ""
-    """The URL parameter whose value the user must type to confirm an irreversible operation."""
     fields_template: ClassVar[str] = "operations/_inputs.html"
     """The template with the operation's own fields. Its context includes ``form``."""
     inputs: ClassVar[tuple[str, ...]] = ()
@@ -75,7 +74,7 @@ class OperationView(ClusterView):
     has_live_preview: ClassVar[bool] = False
     """True if the plan is refreshed while the form is edited, by POSTs with ``dry_run`` that change nothing."""
     skips_plan_review: ClassVar[bool] = False
-    """True if the operation may start without a review of the plan, because the plan only restates the form."""
+    """True if the plan only restates the form, so that it needs no review unless its effects are destructive."""
 
     @classmethod
     def requirements(cls) -> list[Requirement]:
@@ -147,8 +146,15 @@ class OperationView(ClusterView):
         return title % ((self.target(form),) if "%s" in title else self.names)
 
     def confirmation_text(self, form: QueryDict) -> str:
-        """Return the text that the user must type to confirm, or "" if none is required."""
-        return self.names[self.confirmation_kwarg] if self.confirmation_kwarg else ""
+        """Return the name that the user types if the plan's effects require a typed confirmation."""
+        names = (self.names.get(kwarg) for kwarg in ("name", "node", "user", "vhost"))
+        return next(filter(None, names), "") or self.target(form)
+
+    @final
+    def _expected_text(self, form: QueryDict, plan: Plan) -> str:
+        if not plan.effects or required_authority(plan.effects) < Authority.TYPED_CONFIRMATION:
+            return ""
+        return self.confirmation_text(form) or self.cluster.name
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         """Return additional template context. Raises ``ClusterError``."""
@@ -160,14 +166,6 @@ class OperationView(ClusterView):
             return format_target(self.kind.target(self.parameters(form)))
         except (ValueError, ClusterError):
             return ""
-
-    def is_destructive(self, request: HttpRequest) -> bool:
-        if is_preview_request(request) or self.kind.irreversible:
-            return not is_preview_request(request)
-        try:
-            return self.kind.is_destructive(self.parameters(request.POST))
-        except (ValueError, ClusterError):  # no operation starts from an invalid form
-            return False
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         return self.show(request, request.GET)
@@ -184,6 +182,8 @@ class OperationView(ClusterView):
                 return self.result_response(request, existing)
             rate = parse_whole_number(form.get("rate", ""), _("the rate"), MAX_RATE_PER_S) or None
             plan = self.plan(form)
+            if plan.effects:  # The form may contain the password, which must not be asked for twice.
+                guard.authorize_effects(self.cluster.principal, plan.effects)
             if not all(is_accepted for _value, _label, is_accepted in _risk_choices(plan, form)):
                 return self.show(request, form, _("Accept the risks to proceed. Nothing was changed."), 409)
             if error_message := plan.refusal or self._confirmation_error(form, plan, reason):
@@ -205,9 +205,9 @@ class OperationView(ClusterView):
 
     def _confirmation_error(self, form: QueryDict, plan: Plan, reason: str) -> str:
         """Return why the confirmation is insufficient, or "" if it is valid."""
-        if self.skips_plan_review:
+        expected_text = self._expected_text(form, plan)
+        if self.skips_plan_review and not expected_text:
             return ""
-        expected_text = self.confirmation_text(form)
         fingerprint = form.get("fingerprint")
         if self.has_live_preview and not fingerprint:  # without JavaScript, no plan has been shown yet
             return _("Nothing has been changed yet. Review the plan and confirm again.")
@@ -235,15 +235,13 @@ class OperationView(ClusterView):
         self, request: HttpRequest, form: QueryDict, error_message: str = "", status: int = 200
     ) -> HttpResponse:
         """Render the dialog with the values in ``form``."""
-        expected_text = self.confirmation_text(form)
         context: dict[str, Any] = {
             "names": self.names,
             "title": self.heading(form),
             "action": escape_uri_path(request.path),
             "confirm": self.confirm_label or self.kind.title,
             "back": self.back_url(),
-            "confirm_text": expected_text,
-            "danger": bool(expected_text),
+            "confirm_text": "",
             "fields": ""
             if self.fields_template == OperationView.fields_template
             and not (self.inputs or self.hidden_inputs)
@@ -258,6 +256,10 @@ class OperationView(ClusterView):
         try:
             plan = self.plan(form)
             context |= {"plan": plan, "fingerprint": plan_fingerprint(plan)}
+            context |= {
+                "confirm_text": self._expected_text(form, plan),
+                "effects": describe_effects(plan.effects),
+            }
             if plan.risks:  # The dialog offers checkboxes instead of the refusal.
                 context |= {"plan": replace(plan, refusal=""), "risk_choices": _risk_choices(plan, form)}
         except AccessDenied as error:
@@ -288,8 +290,12 @@ def _risk_choices(plan: Plan, form: QueryDict) -> list[tuple[str, str, bool]]:
     """
     accepted, choices = form.getlist("accept_risks"), []
     for risk_type in types_of(plan.risks):
-        texts = [risk.text for risk in plan.risks if risk.type == risk_type]
-        value = f"{risk_type}:{_digest(texts)}"
+        ids = {
+            risk_id(effect)
+            for effect in plan.effects
+            if effect.cause and RISK_TYPES[effect.action] == risk_type
+        }
+        value = f"{risk_type}:{_digest(sorted(ids))}"
         choices.append((value, RISK_LABELS[risk_type], value in accepted))
     return choices
 

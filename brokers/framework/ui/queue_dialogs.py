@@ -95,9 +95,6 @@ class BulkQueueOperationView(OperationView):
             }
         return {"selected_queues": [(queue_form_value(Queue(*key)), queue_name(*key)) for key in keys]}
 
-    def confirmation_text(self, form: QueryDict) -> str:
-        return (self.names.get("name") or self.target(form)) if self.kind.irreversible else ""
-
     def back_url(self) -> str:
         if "name" in self.names:
             return reverse("queue", args=(self.cluster.slug, self.names["vhost"], self.names["name"]))

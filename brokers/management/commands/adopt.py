@@ -208,7 +208,7 @@ class Command(BaseCommand):
     def _run(self, name: str, values: Mapping[str, Any]) -> None:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
         operation = MigrationState(self._row).find_open(name, values.get("vhost"))
-        if operation and set(self._options["accept_risk"]) - set(operation.params.get("accept_risks", ())):
+        if operation and self._options["accept_risk"]:  # An earlier acceptance covers only the earlier plan.
             self._print(
                 f"To accept further risks, operation {operation.pk} will be canceled and planned again."
             )

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from argparse import SUPPRESS, ArgumentParser
-from typing import Any, Final, get_args
+from argparse import ArgumentParser
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 
 from brokers.framework.operations import OPERATION_TYPES, worker
 from brokers.framework.operations.base import BackgroundOperation, with_secret
-from brokers.framework.operations.parameters import RiskType
 from brokers.management.common import (
     ClusterCommand,
     add_run_options,
@@ -49,11 +48,6 @@ class Command(ClusterCommand):
             kind = OPERATION_TYPES[name]
             subparser = subcommands.add(name, _summary(type(kind)))
             add_parameter_options(subparser, kind.parameter_model, flags=FLAG_OVERRIDES)
-            if "accept_risks" not in kind.parameter_model.public_fields():
-                # Any plan can report risks, and its rejection message then names this option.
-                subparser.add_argument(
-                    "--accept-risk", action="append", choices=get_args(RiskType), help=SUPPRESS
-                )
             add_run_options(subparser, rate_unit=kind.unit if isinstance(kind, BackgroundOperation) else "")
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -75,8 +69,6 @@ class Command(ClusterCommand):
             return
         kind = OPERATION_TYPES[options["action"]]
         params = parameters_from_options(kind, options)
-        if accepted_risks := options.get("accept_risk"):
-            params = params.replace(accept_risks=accepted_risks)
         operation = self.confirm_or_preview(kind, cluster, params, options)
         if operation is not None:
             with with_secret(params.reveal_secret()):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Final
 
-from django.http import HttpRequest, QueryDict
+from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -210,14 +210,14 @@ class ChangeBrokerUserView(SetBrokerUserView):
     submission_inputs = ("change",)
     fixed_params: ClassVar = {"new": False}
 
-    def is_destructive(self, request: HttpRequest) -> bool:
+    def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         # The re-authentication prompt resubmits the form without the new password, so record that one was
         # entered.
         if request.POST.get("password"):
             form = request.POST.copy()
             form["renew"] = "1"
             request.POST = form  # type: ignore[assignment]  # the stubs declare POST as immutable
-        return super().is_destructive(request)
+        return super().post(request, **kwargs)
 
     def clean_tags(self, form: QueryDict) -> list[str]:
         return [*super().clean_tags(form), *self._custom_tags()]

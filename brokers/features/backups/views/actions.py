@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final
 
@@ -30,14 +29,13 @@ from brokers.features.backups.discovery import list_unregistered, read_manifests
 from brokers.features.backups.operations import scheduling
 from brokers.features.backups.operations.backup import AdoptBackups, BackUp, Recovery
 from brokers.features.backups.operations.scheduling import SetArchive, SetBackupSchedule
-from brokers.framework.operations.base import Plan
 from brokers.framework.ui.form_values import (
     DATETIME_LOCAL_FORMAT,
     cleaned_data,
     format_timestamp,
     parse_timestamp,
 )
-from brokers.framework.ui.operation_dialog import OperationView, is_preview_request
+from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.models import Archive
 from brokers.text.naming import queue_name
@@ -261,23 +259,10 @@ class BackupSettingsView(OperationView):
     confirm_label = gettext_lazy("Save")
     parent = ("backups",)
     has_live_preview = True
-
-    def protection_reductions(self, form: QueryDict) -> Iterable[str]:
-        """Return the ways in which the form reduces backup protection. Raises ``ValueError``."""
-        raise NotImplementedError
-
-    def is_destructive(self, request: HttpRequest) -> bool:
-        return not is_preview_request(request) and bool(self.confirmation_text(request.POST))
+    skips_plan_review = True
 
     def confirmation_text(self, form: QueryDict) -> str:
-        try:
-            return self.cluster.name if any(self.protection_reductions(form)) else ""
-        except ValueError:
-            return ""
-
-    def _confirmation_error(self, form: QueryDict, plan: Plan, reason: str) -> str:
-        """Require a reviewed plan and a typed confirmation only if protection is reduced."""
-        return super()._confirmation_error(form, plan, reason) if self.confirmation_text(form) else ""
+        return self.cluster.name
 
 
 class ScheduleView(BackupSettingsView):
@@ -303,9 +288,6 @@ class ScheduleView(BackupSettingsView):
             "numbers": _number_fields(form, scheduling.SCHEDULE_LIMITS, current),
         }
 
-    def protection_reductions(self, form: QueryDict) -> Iterable[str]:
-        return scheduling.schedule_warnings(self.cluster, self.parameters(form))
-
 
 class ArchiveView(BackupSettingsView):
     required_capability = "archive"
@@ -326,9 +308,6 @@ class ArchiveView(BackupSettingsView):
             if current.pk is not None
             else Keys.load().encrypting is not None,
         }
-
-    def protection_reductions(self, form: QueryDict) -> Iterable[str]:
-        return scheduling.archive_warnings(self.cluster, self.parameters(form))
 
 
 def _number_fields(form: QueryDict, fields: dict[str, Any], current: object) -> list[dict[str, Any]]:

@@ -197,9 +197,6 @@ class ReplicaChangeView(QueueOperationView):
     kind = ChangeReplicas()
     hidden_inputs = ("add", "remove")
 
-    def confirmation_text(self, form: QueryDict) -> str:
-        return self.names["name"] if form.get("remove") and not form.get("add") else ""
-
     def heading(self, form: QueryDict) -> str:
         queue, add, remove = self.target(form), form.get("add", "")[:255], form.get("remove", "")[:255]
         if add and remove:
