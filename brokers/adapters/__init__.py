@@ -21,7 +21,7 @@ from typing import Any, Final
 from django.conf import settings
 
 from brokers.adapters.embedded.cluster import EmbeddedCluster
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.unknown import UnknownCluster
 from brokers.embedded.engine import __version__
 from brokers.text.translatable import gettext as _
@@ -32,14 +32,14 @@ VERSION: Final = __version__
 EMBEDDED = "embedded"
 RABBITMQ = "rabbitmq"
 
-ADAPTER_FACTORIES: dict[str, Callable[[Mapping[str, Any]], Cluster]] = {
+ADAPTER_FACTORIES: dict[str, Callable[[Mapping[str, Any]], Adapter]] = {
     EMBEDDED: lambda options: EmbeddedCluster(settings.MQ_HOME),
     RABBITMQ: lambda options: import_module("brokers.adapters.rabbitmq.cluster").connect(options),
 }
 """Maps a cluster type to a function that builds its adapter from the cluster's settings."""
 
 
-def connect(kind: str, options: Mapping[str, Any]) -> Cluster:
+def connect(kind: str, options: Mapping[str, Any]) -> Adapter:
     """Return an adapter for a cluster of type ``kind``.
 
     For an unsupported type, every call to the adapter raises an error that says so.

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Final, NoReturn, get_args
 
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Capability, ClusterUpdate
 
 _CAPABILITIES: Final[tuple[Capability, ...]] = get_args(Capability)
 
 
-class UnknownCluster(Cluster):
+class UnknownCluster(Adapter):
     """A cluster that is always unreachable and has no capabilities. ``reason`` is shown to the operator."""
 
     def __init__(self, reason: str) -> None:
@@ -25,6 +25,9 @@ class UnknownCluster(Cluster):
 
     def queue(self, vhost: str, name: str) -> NoReturn:
         raise RequestRejected(self._reason)
+
+    _latest_snapshot = snapshot
+    _latest_queue = queue
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> NoReturn:
         raise RequestRejected(self._reason)

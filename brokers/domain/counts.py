@@ -34,6 +34,16 @@ class Count:
         return self.accuracy != "unknown"
 
     @property
+    def value(self) -> int | None:
+        """The number to display or store, or None if it is unknown."""
+        return self.known_part if self.is_known else None
+
+    @property
+    def may_be_positive(self) -> bool:
+        """False only for a zero that is exact or estimated."""
+        return self.value != 0
+
+    @property
     def is_zero(self) -> bool:
         """True only for an exact count of zero."""
         return self == ZERO

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
+from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
@@ -83,6 +84,35 @@ class Queue(rows.Queue):
     """True if leadership cannot be transferred, so rebalancing ignores the queue."""
     gets: int | None = None
     """The calls of ``basic.get``, even those that returned no message. None if they are not counted."""
+    exact_counts: Literal["none", "ready", "all"] = field(default="none", compare=False)
+    """The counts that the leader has just confirmed. The others come from periodic statistics."""
+
+    @property
+    def message_count(self) -> Count:
+        """All messages. Those that wait for a retry or a dead-letter target are neither ready nor unacked."""
+        count = self._count(self.messages)
+        return count + UNKNOWN if self.unacked is None and self.consumers and self.type != "stream" else count
+
+    @property
+    def ready_count(self) -> Count:
+        return self._count(self.ready, is_exact=self.exact_counts == "ready")
+
+    @property
+    def unacked_count(self) -> Count:
+        return self._count(self.unacked)
+
+    @property
+    def byte_count(self) -> Count:
+        return self._count(0 if self.messages == 0 else self.bytes)
+
+    @property
+    def consumer_count(self) -> Count:
+        return self._count(self.consumers)
+
+    def _count(self, value: int | None, *, is_exact: bool = False) -> Count:
+        count = Count.exact(value) if is_exact or self.exact_counts == "all" else Count.estimated(value)
+        # A queue without a leader may have received messages after its last report.
+        return count if self.state == "running" else count + UNKNOWN
 
     @property
     def key(self) -> QueueKey:
@@ -195,12 +225,12 @@ class Queue(rows.Queue):
         lags = [replica.behind for replica in self.replicas if replica.role in ("follower", "learner")]
         return max((lag for lag in lags if lag is not None), default=None)
 
-    def with_counts(self, ready: int, consumers: int) -> Self:
+    def with_counts(self, ready: int, consumers: int | None, held: int = 0) -> Self:
         """Return a copy of this queue record with live message counts.
 
-        Its byte size becomes unknown if the message count has changed.
+        ``held`` messages are neither ready nor unacked. The size becomes unknown if the total has changed.
         """
-        messages = ready + (self.unacked or 0)
+        messages = ready + self.unacked_count.known_part + held
         size = self.bytes if messages == self.messages else None
         return replace(
             self, ready=ready, messages=messages, bytes=size if messages else 0, consumers=consumers
@@ -208,7 +238,7 @@ class Queue(rows.Queue):
 
     def without_counts(self) -> Self:
         """Return a copy of this queue record whose message counts are unknown."""
-        return replace(self, ready=None, messages=None, bytes=None)
+        return replace(self, ready=None, unacked=None, messages=None, bytes=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +264,7 @@ class ClusterUpdate:
     site_role: SiteRole = "primary"
     lost: str | None = None
     health: Health | None = None
-    """The health check results. Only updates from ``Cluster.watch`` include them."""
+    """The health check results. Only updates from ``Statistics.watch`` include them."""
 
     @property
     def application_queues(self) -> list[Queue]:
@@ -266,6 +296,14 @@ class ConnectionTest:
     queues: int
     warnings: tuple[str, ...] = ()
     """Problems that did not fail the test, such as an unreachable URL, as complete sentences."""
+
+
+def count_messages(queues: Iterable[Queue]) -> Count:
+    return Count.total(queue.message_count for queue in queues)
+
+
+def count_bytes(queues: Iterable[Queue]) -> Count:
+    return Count.total(queue.byte_count for queue in queues)
 
 
 def sum_stored_bytes(nodes: Iterable[Node], vhost: str) -> int:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from brokers.text.translatable import format_plural
+from brokers.text.translatable import format_plural, gettext
 
 
-def messages(count: int) -> str:
+def messages(count: int | None) -> str:
+    if count is None:
+        return gettext("an unknown number of messages")
     return format_plural("%(count)s message", "%(count)s messages", count)
 
 
-def discarded(count: int) -> str:
+def discarded(count: int | None) -> str:
+    if count is None:
+        return gettext("Discarded an unknown number of messages.")
     return format_plural("Discarded %(count)s message.", "Discarded %(count)s messages.", count)
 
 

@@ -15,6 +15,7 @@ from brokers.domain.errors import ClusterError
 from brokers.domain.health import Health
 from brokers.domain.types import ClusterUpdate
 from brokers.framework.db import leases
+from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts.rules.evaluate import MetricsSnapshot
@@ -132,7 +133,7 @@ def _poll_clusters(clusters: list[Cluster], at: float) -> dict[int, MetricsSnaps
 
 
 def _fetch_state(cluster: Cluster) -> ClusterUpdate:
-    return cluster.adapter().snapshot()
+    return statistics_of(cluster).latest_snapshot()
 
 
 def _fetch_health(cluster: Cluster) -> Health | None:

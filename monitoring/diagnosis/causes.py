@@ -131,7 +131,7 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     cause = _find_blocking_cause(queue, active, history, has_stuck=bool(stuck))
     if cause is None:
         # A consumer that is not listed may be the stuck one.
-        is_listed = bool(active) and len(consumers or ()) >= (queue.consumers or 0)
+        is_listed = bool(active) and len(consumers or ()) >= queue.consumer_count.known_part
         cause = _find_shortage(queue, active, history.earlier_publish_rate) if is_listed else "unknown"
     if cause in ("none", "unknown", "draining", "delayed", "parked"):
         cause = "dead_letters_held" if queue.holds_unroutable else "discarding" if queue.discarded else cause
@@ -189,7 +189,7 @@ def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], hist
         is_quick = queue.processing_time is not None and queue.processing_time.p50 < MIN_BACKLOG_S
         if is_quick or all(consumer.prefetch for consumer in active):
             return False
-    messages = queue.messages or 0
+    messages = queue.message_count.known_part
     if history.growth >= MIN_GROWTH and messages >= MIN_FAULT_WAIT_S * history.deliver_rate:
         return True
     return False if messages * RECENT_S < MAX_RECOVERY_S * -history.growth or cause == "polled" else None
@@ -243,7 +243,7 @@ def _has_redelivery_loop(queue: Queue, active: Sequence[Consumer]) -> bool:
         return False
     # After a failover or a consumer's restart, redeliveries fill the prefetch buffers once without failing.
     recent = min(RATE_WINDOW_S * (queue.redeliver_rate or 0.0), queue.counts.get("redelivered", math.inf))
-    return recent > 2 * (queue.unacked or 0) or any(
+    return recent > 2 * queue.unacked_count.known_part or any(
         consumer.delivered is None
         or consumer.delivered - (consumer.acked or 0) > 2 * (consumer.outstanding or 0)
         for consumer in manual
@@ -265,9 +265,9 @@ def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float
         cycle_s, processing = sum(limits) / outflow, queue.processing_time
         if min(cycle_s, processing.mean if processing else math.inf) <= MAX_ROUND_TRIP_S:
             return "low_prefetch"
-    if outflow >= MIN_STEADY_RATE and (queue.messages or 0) <= MAX_DRAINING_S * (outflow - inflow):
+    if outflow >= MIN_STEADY_RATE and queue.message_count.known_part <= MAX_DRAINING_S * (outflow - inflow):
         return "draining"
-    is_saturated = not all(limits) or (queue.unacked or 0) >= NEAR_LIMIT_RATIO * sum(limits)
+    is_saturated = not all(limits) or queue.unacked_count.known_part >= NEAR_LIMIT_RATIO * sum(limits)
     is_busy = queue.consumer_utilisation is not None and queue.consumer_utilisation < 0.5
     return "too_few_consumers" if is_saturated or is_busy or not queue.ready else "unknown"
 

@@ -33,7 +33,7 @@ def summarize(
     processing_times_s = [seconds for sample in hour if (seconds := sample["processing_time_p99"])]
     is_new_batch = earlier_rate == 0 and not all(sample["ready"] for sample in hour[-MAX_BATCH_POINTS:])
     return History(
-        growth=(queue.messages or 0) - recent[0]["depth"] if recent else 0.0,
+        growth=queue.messages - recent[0]["depth"] if recent and queue.messages is not None else 0.0,
         deliver_rate=fmean(sample["deliver_rate"] for sample in recent) if recent else 0.0,
         earlier_publish_rate=earlier_rate,
         usual_processing_s=median_low(processing_times_s or _list_ack_gaps_s(hour) or [0.0]),

@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.live.query_cache import query_cache
+from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
 from brokers.text.naming import escape_for_storage
 from monitoring.diagnosis.causes import RECENT_S, Diagnosis, History, diagnose
@@ -54,7 +55,7 @@ def diagnose_subjects(cluster: Cluster, subjects: Collection[str], at: float) ->
     """Diagnose queues concurrently, by subject name. The cause is unknown if a query fails or times out."""
 
     def fetch(subject: str) -> tuple[Queue, Sequence[Consumer] | None, list[str], bool]:
-        queue = cluster.adapter().queue(*queue_of_subject(subject))
+        queue = statistics_of(cluster).latest_queue(*queue_of_subject(subject))
         targets = _find_dead_letter_targets(cluster, queue)
         return queue, list_consumers(cluster, queue), targets, _is_retried(cluster, queue, targets)
 
@@ -107,7 +108,7 @@ def _is_retried(cluster: Cluster, queue: Queue, targets: Sequence[str]) -> bool:
     """Return whether the messages that consumers reject go to a delay queue."""
     if not queue.dead_letter_rate or queue.expire_rate or queue.drop_rate:
         return False
-    return any(cluster.adapter().queue(queue.vhost, name).is_delay_queue for name in targets)
+    return any(statistics_of(cluster).latest_queue(queue.vhost, name).is_delay_queue for name in targets)
 
 
 def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dict[QueueKey, History]:

@@ -18,6 +18,7 @@ from brokers.features.readiness.assessment import Answer, assess
 from brokers.features.readiness.collection import collect_facts
 from brokers.features.readiness.locations import store_warning
 from brokers.features.standby.status import status_as_json
+from brokers.framework.live.watcher import statistics_of
 from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster
 from monitoring.diagnosis.causes import Cause
@@ -366,7 +367,7 @@ def list_clusters(request: ApiRequest) -> ClusterList:
 @router.get("/clusters/{slug:cluster}", auth=READ_CLUSTER, response=ClusterDetail)
 def get_cluster(request: ApiRequest, cluster: str) -> ClusterDetail:
     """Return a cluster with its node, queue and message counts."""
-    snapshot = request.auth.cluster.adapter().snapshot()
+    snapshot = statistics_of(request.auth.cluster).latest_snapshot()
     queues = snapshot.application_queues
     return ClusterDetail(
         **_cluster_summary(request.auth.cluster).model_dump(),
@@ -381,7 +382,7 @@ def get_cluster(request: ApiRequest, cluster: str) -> ClusterDetail:
 @router.get("/clusters/{slug:cluster}/nodes", auth=READ_CLUSTER, response=NodeList)
 def list_nodes(request: ApiRequest, cluster: str) -> NodeList:
     """List the nodes of a cluster."""
-    nodes = request.auth.cluster.adapter().snapshot().nodes
+    nodes = statistics_of(request.auth.cluster).latest_snapshot().nodes
     return NodeList(nodes=[NodeDetail.model_validate(node) for node in nodes])
 
 
@@ -426,7 +427,7 @@ def list_queues(request: ApiRequest, cluster: str, filters: Query[QueueFilter]) 
 )
 def get_queue(request: ApiRequest, cluster: str, vhost: str, name: str) -> QueueDetail:
     """Return a queue. Write the default virtual host as `~2F`."""
-    return _queue_detail(request.auth.cluster.adapter().queue(vhost, name))
+    return _queue_detail(statistics_of(request.auth.cluster).latest_queue(vhost, name))
 
 
 @router.get(
@@ -437,7 +438,7 @@ def get_queue(request: ApiRequest, cluster: str, vhost: str, name: str) -> Queue
 def get_queue_diagnosis(request: ApiRequest, cluster: str, vhost: str, name: str) -> DiagnosisDetail:
     """Return the cause of a queue's backlog, with its evidence."""
     row = request.auth.cluster
-    queue = row.adapter().queue(vhost, name)
+    queue = statistics_of(row).latest_queue(vhost, name)
     diagnosis = diagnose_queue(row, queue, list_consumers(row, queue), time.time())
     return DiagnosisDetail.model_validate(Report(diagnosis).as_json())
 

@@ -52,7 +52,7 @@ def test_a_queue_moves_there_and_back(
             }
             operation = run_until_finished(runner.plan_and_confirm(MoveQueue(), source, params))
             assert operation.state == "done", operation.error
-            assert [row.adapter().count_ready(("/", "orders")) for row in (source, target)] == [
+            assert [row.adapter().count_ready(("/", "orders")).value for row in (source, target)] == [
                 0,
                 len(bodies),
             ]

@@ -70,8 +70,8 @@ class MixedVersionCluster(Cluster):
 class NodePerMachineAdapter(EmbeddedCluster):
     """An adapter that reports each node as being on its own machine."""
 
-    def snapshot(self) -> ClusterUpdate:
-        snapshot = super().snapshot()
+    def status(self) -> ClusterUpdate:
+        snapshot = super().status()
         return replace(snapshot, nodes=[replace(node, host=node.name) for node in snapshot.nodes])
 
 

@@ -337,7 +337,7 @@ def test_publishers_switch_first(site: Site) -> None:
     site.start_worker(new)
     site.call_celery(old)
     site.expect_delivery("messages flow to the embedded cluster", new)
-    assert site.old.count_ready(("/", "parked")) == BACKLOG, "the partner's shovel is a client"
+    assert site.old.count_ready(("/", "parked")).value == BACKLOG, "the partner's shovel is a client"
     kill(command)
     point_partner_to(new)
     kill(site.adopt("--vhost=/", until_output="own: "))

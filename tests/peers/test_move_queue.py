@@ -263,7 +263,7 @@ def test_virtual_host_moves_with_all_its_contents_and_back(endpoints: tuple[Endp
             channel.basic_publish("news", "two.x", b"x", mandatory=True)
     # A new queue is listed as electing until its leader's first report, and a plan would omit it.
     adapter = embedded.row.adapter()
-    until(lambda: all(queue.led for queue in adapter.current_snapshot().queues), "the queues have leaders")
+    until(lambda: all(queue.led for queue in adapter.snapshot().queues), "the queues have leaders")
 
     def move(source: Endpoint, target: Endpoint) -> Operation:
         params = {"vhost": "moved", "to_cluster": target.row.slug}

@@ -255,6 +255,12 @@ class AmqpClient:
         reply = self.call(methods.QueueDeclare(queue, passive=True), methods.QueueDeclareOk)
         return reply.message_count, reply.consumer_count
 
+    def measure_round_trip(self) -> float:
+        """Return the seconds that a request without a queue takes. Resets the prefetch count."""
+        started_at = time.monotonic()
+        self.call(methods.BasicQos(prefetch_count=0), methods.BasicQosOk)
+        return time.monotonic() - started_at
+
     def is_empty_and_unused(self, queue: str) -> bool:
         """Return whether a queue certainly has no ready message and no consumer. May requeue one message.
 

@@ -6,7 +6,7 @@ import asyncio
 import random
 import socket
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -33,7 +33,7 @@ from brokers.adapters.embedded.topology import EmbeddedTopology
 from brokers.adapters.installation import Installation, is_loopback
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.messages import Messages
@@ -94,6 +94,7 @@ from brokers.text.translatable import gettext_noop
 
 _INITIAL_RETRY_DELAY_S: Final = 0.25
 _MAX_RETRY_DELAY_S: Final = 5.0
+_MAX_SINGLE_COUNTS: Final = 20
 _HEALTH_INTERVAL_S: Final = 1.0
 _FIRST_HEALTH_TIMEOUT_S: Final = 0.5
 
@@ -110,7 +111,7 @@ _ERRORS: Final[Mapping[str, type[ClusterError]]] = {
 }
 
 
-class EmbeddedCluster(Cluster):
+class EmbeddedCluster(Adapter):
     """The cluster whose configuration and secret are stored under ``home``.
 
     The files are read for every request and every subscription to updates, because the console may start before
@@ -137,7 +138,7 @@ class EmbeddedCluster(Cluster):
             }
 
     def amqp_addresses(self) -> tuple[str, ...]:
-        addresses = [node.amqp for node in self.snapshot().nodes]
+        addresses = [node.amqp for node in self._latest_snapshot().nodes]
         return tuple(address if "://" in address else f"amqp://{address}" for address in addresses)
 
     def installation(self) -> Installation:
@@ -151,14 +152,16 @@ class EmbeddedCluster(Cluster):
             max_connections_per_node=min(node.connections_limit for node in nodes),
         )
 
-    def snapshot(self) -> ClusterUpdate:
+    def _latest_snapshot(self) -> ClusterUpdate:
         return parse_change(self._call(api.GetSnapshot()), ClockSkews(), full=True)
 
-    def current_snapshot(self) -> ClusterUpdate:
-        return parse_change(self._call_current_node(api.GetSnapshot()), ClockSkews(), full=True)
+    def snapshot(self) -> ClusterUpdate:
+        node = self._find_current_node()
+        self._call(api.SyncQueues(), node)
+        return parse_change(self._call(api.GetSnapshot(), node), ClockSkews(), full=True)
 
-    def _call_current_node(self, command: api.Command[api.Result]) -> api.Result:
-        """Run a read on a node with current metadata. One that restarted without a majority may know no queue."""
+    def _find_current_node(self) -> str:
+        """Return a node with current metadata. One that restarted without a majority may know no queue."""
         first = self._call(api.GetSnapshot(queues=False))
         errors: list[ClusterError] = []
         # The node that answers first can be in a minority.
@@ -167,8 +170,7 @@ class EmbeddedCluster(Cluster):
                 # This call only serves to wait until a majority has confirmed the node's metadata.
                 with suppress(NotFound):
                     self._call(api.CheckVhost(vhost="/"), node)
-                self._call(api.SyncQueues(), node)
-                return self._call(command, node)
+                return str(node)
             except (TemporarilyUnavailable, ClusterUnavailable) as error:
                 errors.append(error)
         if first["metadata"].get("state") == "no-quorum":
@@ -176,19 +178,37 @@ class EmbeddedCluster(Cluster):
             raise TemporarilyUnavailable(text) from errors[0]
         raise errors[0]
 
-    def queue(self, vhost: str, name: str) -> Queue:
-        command = api.GetQueue(vhost=vhost, name=name)
-        # Callers take a missing queue as deleted, so a miss is confirmed. An outage does not hide a known queue.
+    def _latest_queue(self, vhost: str, name: str) -> Queue:
+        # Even a page takes a missing queue as deleted, so a miss is confirmed.
         with suppress(NotFound):
-            return Queue.from_row(self._call(command))
-        return Queue.from_row(self._call_current_node(command))
+            return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name)))
+        return self.queue(vhost, name)
 
-    def recount(self, queue: Queue) -> Queue:
-        current = super().recount(queue)
-        if current.leader is None or current.messages is None:
-            return current
-        # Other nodes have only the leader's last report.
-        return Queue.from_row(self._call(api.GetQueue(vhost=queue.vhost, name=queue.name), current.leader))
+    def queue(self, vhost: str, name: str) -> Queue:
+        node = self._find_current_node()
+        if vhost != CONSOLE_VHOST:  # Nodes refuse this command for the console's own queues.
+            with suppress(TemporarilyUnavailable, ClusterUnavailable):  # The queue has no reachable leader.
+                return _parse_counted_queue(self._call(api.GetQueueAtLeader(vhost=vhost, name=name), node))
+        return Queue.from_row(self._call(api.GetQueue(vhost=vhost, name=name), node)).without_counts()
+
+    def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
+        if len(queues) <= _MAX_SINGLE_COUNTS:
+            return super().recount_all(queues)
+        keys = {queue.key for queue in queues}
+        listed = {queue.key: queue for queue in self.snapshot().queues if queue.key in keys}
+        led = [queue for queue in listed.values() if queue.led]
+        rows: list[Row] = []
+        for leader in {queue.leader for queue in led}:
+            groups = [queue.group for queue in led if queue.leader == leader and queue.group]
+            # If the leader has failed or predates this command, its queues are counted separately below.
+            with suppress(ClusterError):
+                for start in range(0, len(groups), api.MAX_COUNTED_QUEUES):
+                    rows += self._call(
+                        api.CountQueues(groups[start : start + api.MAX_COUNTED_QUEUES]), leader
+                    )
+        counted = {queue.key: queue for queue in map(_parse_counted_queue, rows)}
+        counted |= {queue.key: self.recount(queue) for queue in led if queue.key not in counted}
+        return [counted.get(queue.key) or listed.get(queue.key, queue).without_counts() for queue in queues]
 
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> LeadershipTransfer:
         result = self._call(api.TransferLeadership(target, vhost=vhost, name=name))
@@ -325,6 +345,11 @@ class EmbeddedCluster(Cluster):
                 ClusterUnavailable if is_retryable_timeout else _ERRORS.get(error.code, ClusterError)
             )
             raise error_class(translatable(error.text)) from error
+
+
+def _parse_counted_queue(row: Row) -> Queue:
+    queue = Queue.from_row(row)
+    return replace(queue, exact_counts="all") if queue.led else queue.without_counts()
 
 
 def _connect_to_node(config: ClusterConfig, node: NodeConfig, vhost: str, connection_name: str) -> AmqpClient:

@@ -69,7 +69,7 @@ class ScratchCluster:
         last_error = "no response"
         while time.monotonic() < deadline and self.process.poll() is None:
             try:
-                if all(node.state == "running" for node in self.cluster.snapshot().nodes):
+                if all(node.state == "running" for node in self.cluster.status().nodes):
                     return
             except ClusterError as error:
                 last_error = str(error)

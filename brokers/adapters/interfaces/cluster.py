@@ -7,10 +7,13 @@ dataclasses in ``domain.types``, and lists the console features that it lacks in
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from brokers.adapters.interfaces.statistics import Statistics
+from brokers.domain.counts import Count
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.health import Health
 from brokers.domain.types import (
@@ -48,7 +51,7 @@ if TYPE_CHECKING:
 
 
 class Cluster(ABC):
-    """A broker cluster, with blocking calls for views and tasks and an async stream for live pages.
+    """A broker cluster, whose reads are confirmed: they are current, or they raise. See also ``Statistics``.
 
     Instances are thread-safe. For failures on the cluster's side, all methods raise only ``ClusterError`` and
     its subclasses. A method that returns another interface raises ``RequestRejected`` if that is unsupported.
@@ -80,15 +83,21 @@ class Cluster(ABC):
 
     @abstractmethod
     def snapshot(self) -> ClusterUpdate:
-        """Return the current state of all nodes and queues, as a ``ClusterUpdate`` with ``full`` set."""
+        """Return all nodes and every existing queue, with estimated or unknown counts. See ``recount_all``.
 
-    def current_snapshot(self) -> ClusterUpdate:
-        """Return a snapshot that lists every existing queue, for callers that take a missing queue as deleted.
-
-        ``snapshot`` also answers during an outage, possibly with outdated definitions. This method then raises
-        ``TemporarilyUnavailable`` or ``ClusterUnavailable``.
+        Raises ``TemporarilyUnavailable`` or ``ClusterUnavailable`` if no majority confirms the list of queues.
         """
-        return self.snapshot()
+
+    @abstractmethod
+    def status(self) -> ClusterUpdate:
+        """Return one node's view of the nodes and replicas, for repairs, which must work without a majority.
+
+        It has no message counts, and a queue that it lacks may exist.
+        """
+
+    @abstractmethod
+    def queue_status(self, vhost: str, name: str) -> Queue:
+        """Return one queue of ``status``. Raises ``NotFound``."""
 
     def health(self) -> Health | None:
         """Run the health checks, or return None if this kind of cluster has none.
@@ -102,7 +111,7 @@ class Cluster(ABC):
 
     def test_connection(self) -> ConnectionTest:
         """Test the connection settings. Raises ``ClusterError`` if the cluster is unreachable."""
-        snapshot = self.snapshot()
+        snapshot = self.status()
         versions = {node.version for node in snapshot.nodes if node.version}
         running = sum(node.running for node in snapshot.nodes)
         return ConnectionTest(
@@ -111,7 +120,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def queue(self, vhost: str, name: str) -> Queue:
-        """Return the current state of a queue. Raises ``NotFound``."""
+        """Return the current state of a queue. Raises ``NotFound``, and the errors of ``snapshot``."""
 
     def find_queue(self, vhost: str, name: str) -> Queue | None:
         """Return the current state of a queue, or None if it does not exist."""
@@ -123,7 +132,7 @@ class Cluster(ABC):
     def recount(self, queue: Queue) -> Queue:
         """Return ``queue`` with live message counts in place of the broker's periodic statistics.
 
-        The counts are None if the queue is deleted or unavailable.
+        The counts are unknown if the queue is deleted or unavailable.
         """
         return self.find_queue(*queue.key) or queue.without_counts()
 
@@ -138,9 +147,9 @@ class Cluster(ABC):
     def has_queue(self, key: QueueKey) -> bool:
         return self.find_queue(*key) is not None
 
-    def count_ready(self, key: QueueKey) -> int | None:
-        """Return a queue's current number of ready messages, or None if it is unknown. Raises ``NotFound``."""
-        return self.queue(*key).ready
+    def count_ready(self, key: QueueKey) -> Count:
+        """Return a queue's current number of ready messages. Raises ``NotFound``."""
+        return self.queue(*key).ready_count
 
     def batch(self) -> AbstractContextManager[object]:
         """Return a context manager in which this thread's calls may reuse one broker connection.
@@ -155,7 +164,7 @@ class Cluster(ABC):
         Membership changes must be based on this method: ``snapshot`` may show a learner as a follower.
         """
         if len(keys) == 1:
-            return {key: self.queue(*key) for key in keys if self.has_queue(key)}
+            return {key: queue for key in keys if (queue := self.find_queue(*key))}
         return {queue.key: queue for queue in self.snapshot().queues if queue.key in keys}
 
     @abstractmethod
@@ -255,10 +264,13 @@ class Cluster(ABC):
         """Return the AMQP URLs, such as amqps://host:5671. Raises ``RequestRejected`` if unknown."""
         raise RequestRejected(_("AMQP URLs are not available for this cluster type"))
 
-    @abstractmethod
-    def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
-        """Yield the state of all nodes and queues, then their changes indefinitely, at most a few per second.
 
-        If the cluster becomes unreachable, yields ``ClusterUpdate(lost=...)``, retries with backoff, and
-        resumes with a full update. It never ends or raises for that reason.
-        """
+class Adapter(Cluster, Statistics):
+    """Base class of adapters. Their users get only one of the two interfaces."""
+
+    def status(self) -> ClusterUpdate:
+        latest = self._latest_snapshot()
+        return replace(latest, queues=[queue.without_counts() for queue in latest.queues])
+
+    def queue_status(self, vhost: str, name: str) -> Queue:
+        return self._latest_queue(vhost, name).without_counts()

@@ -128,7 +128,7 @@ class Topology(ABC):
     @abstractmethod
     def delete_queue(
         self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
-    ) -> int:
+    ) -> int | None:
         """Delete a queue and return its ready message count. Raise ``RequestRejected`` if a condition fails.
 
         The embedded cluster deletes a queue that is fenced or has no leader only with ``force``. RabbitMQ always
@@ -146,8 +146,8 @@ class Topology(ABC):
         return []
 
     @abstractmethod
-    def purge(self, queue: QueueKey) -> int:
-        """Remove all ready messages and return their number. Unacked messages stay."""
+    def purge(self, queue: QueueKey) -> int | None:
+        """Remove all ready messages and return their number, if it is known. Unacked messages stay."""
 
     @abstractmethod
     def declare_exchange(self, exchange: Exchange) -> None:

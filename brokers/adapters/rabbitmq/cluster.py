@@ -23,7 +23,7 @@ from brokers.adapters.compat.rows import Row
 from brokers.adapters.installation import Installation
 from brokers.adapters.interfaces.administration import Administration
 from brokers.adapters.interfaces.clients import Clients
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.content import Content
 from brokers.adapters.interfaces.dead_letters import DeadLetters
 from brokers.adapters.interfaces.histories import Histories
@@ -78,7 +78,14 @@ from brokers.adapters.rabbitmq.unsupported import (
 )
 from brokers.adapters.republishing import ClientPublisher
 from brokers.adapters.unknown import UnknownCluster
-from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, RequestRejected
+from brokers.domain.counts import Count
+from brokers.domain.errors import (
+    ClusterError,
+    ClusterUnavailable,
+    NotFound,
+    RequestRejected,
+    TemporarilyUnavailable,
+)
 from brokers.domain.health import Health
 from brokers.domain.types import (
     Capability,
@@ -109,7 +116,7 @@ _INITIAL_RETRY_DELAY_S: Final = 1.0
 _MAX_RETRY_DELAY_S: Final = 30.0
 
 
-def connect(options: Mapping[str, Any]) -> Cluster:
+def connect(options: Mapping[str, Any]) -> Adapter:
     """Return the adapter for ``options``. If they are invalid, every call to it reports the error."""
     try:
         return _get_cached_cluster(RabbitSettings.parse(options))
@@ -123,7 +130,7 @@ def _get_cached_cluster(settings: RabbitSettings) -> RabbitMQCluster:
     return RabbitMQCluster(settings)
 
 
-class RabbitMQCluster(Cluster):
+class RabbitMQCluster(Adapter):
     """The RabbitMQ cluster described by ``settings``.
 
     The user should have the administrator tag; other users can see and do less.
@@ -181,8 +188,22 @@ class RabbitMQCluster(Cluster):
         )
         return (text % {"release": release, "tested": ".".join(map(str, NEWEST_TESTED_RELEASE))},)
 
-    def snapshot(self) -> ClusterUpdate:
+    def _latest_snapshot(self) -> ClusterUpdate:
         return self._poll(ChangeTracker(), reads_members=True)
+
+    def snapshot(self) -> ClusterUpdate:
+        self._require_current_metadata()
+        return self._latest_snapshot()
+
+    @expect_rabbitmq_response()
+    def _require_current_metadata(self) -> None:
+        """Raise if the node is in a minority, where Khepri serves an outdated copy. Mnesia needs no majority."""
+        nodes = self._management.get("nodes", columns="name,running")
+        if 2 * len(nodes_down(nodes)) >= len(nodes) and any(
+            (flag["name"], flag["state"]) == ("khepri_db", "enabled")
+            for flag in self._management.get("feature-flags")
+        ):
+            raise TemporarilyUnavailable(_("No majority of the RabbitMQ nodes is running. Start them first."))
 
     def health(self) -> Health:
         return HealthChecks(self._management, self._pauses).run()
@@ -213,6 +234,10 @@ class RabbitMQCluster(Cluster):
             return ""
 
     def queue(self, vhost: str, name: str) -> Queue:
+        self._require_current_metadata()
+        return self._latest_queue(vhost, name)
+
+    def _latest_queue(self, vhost: str, name: str) -> Queue:
         return self._read_queue(vhost, name, needs_raft_status=False)
 
     def raft_view(self, keys: Collection[QueueKey]) -> dict[QueueKey, Queue]:
@@ -226,13 +251,16 @@ class RabbitMQCluster(Cluster):
         try:
             self._management.get("queues", *key, disable_stats="true", columns="name")
         except NotFound:
-            return False
+            # With Mnesia, a classic queue whose node is down appears only in the listing.
+            with expect_rabbitmq_response():
+                is_degraded = bool(nodes_down(self._management.get("nodes", columns="name,running")))
+            return is_degraded and super().has_queue(key)
         return True
 
     def batch(self) -> AbstractContextManager[object]:
         return self._counts.batch()
 
-    def count_ready(self, key: QueueKey) -> int | None:
+    def count_ready(self, key: QueueKey) -> Count:
         return self._counts.ready(key)
 
     @expect_rabbitmq_response()
@@ -267,7 +295,7 @@ class RabbitMQCluster(Cluster):
         # A passive declare of a stream returns its statistics.
         if (offsets := self.stream_offsets(queue.key)) is None:
             return queue.without_counts()
-        return replace(queue.with_counts(len(offsets), queue.consumers or 0), ready=None)
+        return replace(replace(queue, unacked=0).with_counts(len(offsets), queue.consumers), ready=None)
 
     def stream_offsets(self, key: QueueKey) -> range | None:
         try:

@@ -6,17 +6,19 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import local
 from typing import Final
 
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
+from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
 from brokers.domain.types import Queue, QueueKey
 
 logger = logging.getLogger(__name__)
 
+LEADER_TIMEOUT_S: Final = 0.25
 RECONNECT_INTERVAL_S: Final = 60.0
 """Time without connection attempts after AMQP was unreachable, so that a bulk operation times out only once."""
 
@@ -58,24 +60,34 @@ class QueueCounts:
             finally:
                 self._thread.batch = None
 
-    def ready(self, key: QueueKey) -> int | None:
-        """Return the number of ready messages, or None if it is unknown. Raises ``NotFound``."""
+    def ready(self, key: QueueKey) -> Count:
+        """Return the number of ready messages. Raises ``NotFound``."""
         with suppress(NotFound):  # The API distinguishes a deleted queue from one whose node is down.
             if (counts := self._declare_passively(key)) is not None:
                 return counts[0]
         with expect_rabbitmq_response():
             ready = self._api.get("queues", *key).get("messages_ready")
-            return None if ready is None else int(ready)
+            return Count.estimated(None if ready is None else int(ready))
 
     def refresh(self, queue: Queue) -> Queue:
         """Return ``queue`` with live message counts in place of RabbitMQ's periodic statistics."""
+        if queue.state != "running":
+            return queue.without_counts()
         try:
-            counts = None if queue.exclusive else self._declare_passively(queue.key)
+            counts = None if queue.exclusive else self._declare_passively(queue.key, queue.type)
         except NotFound:
             return queue.without_counts()
-        return queue if counts is None else queue.with_counts(*counts)
+        if counts is None:
+            return replace(queue, exact_counts="none")
+        ready, consumers = counts
+        if not ready.is_known:
+            return queue.without_counts()
+        # At-least-once dead letters that wait for their target appear only in the total.
+        held = queue.message_count.known_part - (queue.ready_count + queue.unacked_count).known_part
+        queue = queue.with_counts(ready.known_part, consumers, max(0, held))
+        return replace(queue, exact_counts="ready" if ready.accuracy == "exact" else "none")
 
-    def _declare_passively(self, key: QueueKey) -> tuple[int, int] | None:
+    def _declare_passively(self, key: QueueKey, queue_type: str = "quorum") -> tuple[Count, int] | None:
         """Return the numbers of ready messages and consumers, or None if AMQP cannot be used."""
         if self._connect is None or time.monotonic() < self._reconnect_at:
             return None
@@ -85,7 +97,17 @@ class QueueCounts:
                 if batch.client is None or batch.client.closed or batch.vhost != vhost:
                     batch.close()
                     batch.client, batch.vhost = self._connect(vhost), vhost
-                return batch.client.count(name)
+                started_at = time.monotonic()
+                ready, consumers = batch.client.count(name)
+                if ready or consumers or queue_type != "quorum":
+                    return Count.exact(ready), consumers
+                # RabbitMQ also reports (0, 0) after it has waited in vain for a quorum queue's leader.
+                elapsed_s = time.monotonic() - started_at
+                is_stalled = (
+                    elapsed_s >= LEADER_TIMEOUT_S
+                    and elapsed_s - batch.client.measure_round_trip() > LEADER_TIMEOUT_S / 2
+                )
+                return UNKNOWN if is_stalled else Count.estimated(0), consumers
             except NotFound:
                 raise
             except ClusterError as error:

@@ -52,7 +52,7 @@ class RabbitMQNodes(Nodes):
 
     def __init__(self, management: Management, cluster: Cluster, commands: Commands | None = None) -> None:
         self._management = management
-        self._snapshot = cluster.snapshot
+        self._snapshot = cluster.status
         self._raft_view = cluster.raft_view
         self._commands = commands
 

@@ -285,22 +285,22 @@ class RabbitMQTopology(Topology):
 
     def delete_queue(
         self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
-    ) -> int:
+    ) -> int | None:
         if (if_empty or if_unused) and self._is_stream(queue):
             raise RequestRejected(
                 _(
                     "RabbitMQ would ignore the condition for a stream; check the stream, and delete it without one"
                 )
             )
-        ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
+        ready = self._counts.ready(queue).value  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, **_condition_query({"if-empty": if_empty, "if-unused": if_unused}))
         return ready
 
     def _is_stream(self, queue: QueueKey) -> bool:
         return self._api.find_queue(*queue, columns="name,type", **WITHOUT_STATS).get("type") == "stream"
 
-    def purge(self, queue: QueueKey) -> int:
-        ready = self._counts.ready(queue) or 0  # RabbitMQ's response has no count.
+    def purge(self, queue: QueueKey) -> int | None:
+        ready = self._counts.ready(queue).value  # RabbitMQ's response has no count.
         self._api.delete("queues", *queue, "contents")
         return ready
 

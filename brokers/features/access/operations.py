@@ -11,9 +11,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.statistics import total
 from brokers.domain.errors import NotFound
-from brokers.domain.types import MAX_BYTES, sum_stored_bytes
+from brokers.domain.types import MAX_BYTES, count_messages, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
 from brokers.framework.operations.base import (
     AccessOperation,
@@ -208,7 +207,7 @@ class DeleteVHost(AccessOperation[DeleteVHostParameters]):
                 % {"name": name, "argument": shlex.quote(name)}
             )
         queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
-        messages = total(queue.messages for queue in queues)
+        messages = count_messages(queues).value
         lines = (
             format_plural(
                 "%(count)s queue will be deleted with all of its messages (currently %(messages)s).",

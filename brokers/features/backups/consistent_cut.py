@@ -19,6 +19,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
 from brokers.backup_storage.selection import BackupScope
 from brokers.domain.content import OpenedQueue, PositionRanges, SourceKey
+from brokers.domain.counts import ZERO, Count
 from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, RequestRejected
 from brokers.domain.types import DELETED_PREFIX, Queue, Replica
 
@@ -41,9 +42,8 @@ class Source:
     leader: str | None
     replicas: Sequence[Replica]
     arguments: Mapping[str, Any]
-    messages: int = 0
-    bytes: int | None = 0
-    """Total body size, or None if the broker does not report it."""
+    message_count: Count = ZERO
+    byte_count: Count = ZERO
 
 
 SourceMap = Mapping[SourceKey, Source]
@@ -78,7 +78,9 @@ class ConsistentCut:
 def list_sources(queues: Sequence[Queue], content: Content, scope: BackupScope) -> dict[SourceKey, Source]:
     """Return the readable queues and delayed exchanges that are in ``scope``."""
     results: list[Source] = [
-        Source(queue.key, queue.leader, queue.replicas, queue.arguments, queue.messages or 0, queue.bytes)
+        Source(
+            queue.key, queue.leader, queue.replicas, queue.arguments, queue.message_count, queue.byte_count
+        )
         for queue in content.readable_queues(queues)
         if scope.includes_queue(queue) and not queue.name.startswith(DELETED_PREFIX)
     ]
@@ -97,11 +99,11 @@ def take_consistent_cut(
 ) -> ConsistentCut:
     """Decide which messages of the queues and delayed exchanges in ``scope`` belong to the backup.
 
-    ``queues`` is a recent ``current_snapshot``, refreshed only for retries. Raises the errors of that method.
+    ``queues`` is a recent ``snapshot``, refreshed only for retries. Raises the errors of that method.
     """
 
     def refresh() -> dict[SourceKey, Source]:
-        return list_sources(cluster.current_snapshot().queues, content, scope)
+        return list_sources(cluster.snapshot().queues, content, scope)
 
     initial_sources = list_sources(queues, content, scope)
     attempts: Counter[tuple[SourceKey, str]] = Counter()

@@ -143,7 +143,7 @@ class BackupWriter:
             if not errors:
                 return
             # This raises if the whole cluster is unreachable. The worker then waits for the cluster instead.
-            self._cluster.snapshot()
+            self._cluster.status()
             if deadline is None:
                 deadline = time.monotonic() + READ_GRACE_S
             elif is_last_pass:
@@ -171,16 +171,17 @@ class BackupWriter:
         backup = self._backup
         backup.queues.all().delete()
         scope = BackupScope(selection)
-        queues = self._cluster.current_snapshot().queues
+        queues = self._cluster.snapshot().queues
         backup.skipped_queues = [asdict(row) for row in list_skipped_queues(queues, self._content, scope)]
         result = take_consistent_cut(self._cluster, queues, self._content, scope)
         reason = _("The queue had no reachable leader.")
         backup.skipped_queues += [
-            unavailable_queue_entry(source.key, source.messages, reason) for source in result.unavailable
+            unavailable_queue_entry(source.key, source.message_count.known_part, reason)
+            for source in result.unavailable
         ]
         uid, definitions = self._content.definitions()
         later_queues = self._cluster.snapshot().queues
-        message_counts = {queue.key: queue.messages or 0 for queue in later_queues}
+        message_counts = {queue.key: queue.message_count.known_part for queue in later_queues}
         reason = _("The queue's node was down, so the backup can lack its bindings.")
         backup.skipped_queues += [
             unavailable_queue_entry(key, 0, reason)
@@ -439,7 +440,7 @@ def list_skipped_queues(queues: Sequence[Queue], content: Content, scope: Backup
     """Return the queues in ``scope`` that cannot be backed up, with the reason for each."""
     saved = {queue.key for queue in content.readable_queues(queues)}
     return [
-        SkippedQueue(queue.vhost, queue.name, queue.messages or 0, reason)
+        SkippedQueue(queue.vhost, queue.name, queue.message_count.known_part, reason)
         for queue in queues
         if queue.key not in saved and scope.includes_queue(queue) and (reason := content.skip_reason(queue))
     ]

@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.interfaces.clients import Client, Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.listing import ALL, all_rows
+from brokers.adapters.statistics import total
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, Report
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.text.translatable import format_plural, gettext_lazy
@@ -106,8 +107,10 @@ def _plan_lines(client: Client) -> Iterator[str]:
             len(client.consumers),
             queues=queue_names,
         )
-    unacked = sum(row.unacked or 0 for row in client.channels)
-    if unacked:
+    unacked = total(row.unacked for row in client.channels)
+    if unacked is None:
+        yield _("Any unacked messages will be requeued and redelivered.")
+    elif unacked:
         yield format_plural(
             "%(count)s unacked message will be requeued and redelivered.",
             "%(count)s unacked messages will be requeued and redelivered.",
@@ -116,8 +119,10 @@ def _plan_lines(client: Client) -> Iterator[str]:
 
 
 def _plan_warnings(client: Client) -> Iterator[str]:
-    unconfirmed = sum(row.unconfirmed or 0 for row in client.channels)
-    if unconfirmed:
+    unconfirmed = total(row.unconfirmed for row in client.channels)
+    if unconfirmed is None:
+        yield _("The publisher will not receive any outstanding confirms.")
+    elif unconfirmed:
         yield format_plural(
             "%(count)s message is unconfirmed. The publisher will not receive a confirm for it.",
             "%(count)s messages are unconfirmed. The publisher will not receive confirms for them.",

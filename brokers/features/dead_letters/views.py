@@ -23,6 +23,7 @@ from brokers.adapters.interfaces.dead_letters import (
     MessageSelector,
 )
 from brokers.adapters.interfaces.messages import body_of
+from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.types import Queue, QueueKey
 from brokers.features.dead_letters.operations import Discard, Redrive
@@ -94,8 +95,8 @@ class DeadLettersPage(PollingPage):
             for row in result["query_result"] or ()
             if scope.includes(*row.key)
         ]
-        rows.sort(key=lambda row: (-(row["messages"] or 0), row["name"]))
-        return {**result, "rows": rows, "message_count": sum(row["messages"] or 0 for row in rows)}
+        rows.sort(key=lambda row: (-Count.estimated(row["messages"]).known_part, row["name"]))
+        return {**result, "rows": rows}
 
     @staticmethod
     def _row(row: DeadLetterQueue, queue: Queue | None, sources: list[str]) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class Drill(BackgroundOperation[DrillParameters]):
         target = params.drill_target
         if target.key is not None:
             cluster.queue(*target.key)
-        snapshot = cluster.snapshot()
+        snapshot = cluster.status()
         refuse_if(stages.drill_refusal(cluster, snapshot, target) or _conflicting_drill(row.pk, None))
         nodes = target.nodes(snapshot)
         lines = list(stages.plan_lines(snapshot, target))
@@ -96,7 +96,7 @@ class Drill(BackgroundOperation[DrillParameters]):
 
         while len(completed) < len(nodes) and all(stage["recovered"] for stage in completed):
             node = nodes[len(completed)]
-            snapshot = cluster.snapshot()
+            snapshot = cluster.status()
             refuse_if(_earlier_drill(job.pk) or stages.node_refusal(cluster, snapshot, node, target.fault))
             affected_queues = (
                 [target.key] if target.key else [queue.key for queue in queues_led_by(snapshot, node)]
@@ -222,7 +222,7 @@ def _uninterruptible_steps(
 
 
 def _versions(cluster: Cluster) -> dict[str, Any]:
-    nodes = {node.name: node.version for node in cluster.snapshot().nodes}
+    nodes = {node.name: node.version for node in cluster.status().nodes}
     return {"console": VERSION, "nodes": nodes}
 
 

@@ -296,7 +296,7 @@ def undo(cluster: Cluster, fault: InjectedFault) -> None:
         except ClusterError as error:
             # The process has exited, so there is nothing to resume.
             logger.warning("%s was not resumed: %s", fault.node, error)
-    snapshot = _none_on_cluster_error(cluster.snapshot)
+    snapshot = _none_on_cluster_error(cluster.status)
     for name in fault.probes:
         if snapshot is not None and find_queue(snapshot, (cluster.probe_vhost, name)) is not None:
             _delete_probe_queue(Probes(cluster.connector(fault.node, cluster.probe_vhost), name))
@@ -330,7 +330,7 @@ class _Stage:
     ) -> None:
         self._cluster = cluster
         self._affected_queues = affected_queues
-        before = cluster.snapshot()
+        before = cluster.status()
         faulted_node = find_node(before, node)
         others = [member for member in before.nodes if member.running and member.name != node]
         if faulted_node is None or not faulted_node.running:
@@ -378,7 +378,7 @@ class _Stage:
                 % f"{RECOVERY_TIMEOUT_S:g}"
             )
         yield from self._wait(BASELINE_DURATION_S, 1, note)
-        self._in_sync_before = self._in_sync_replicas(self._cluster.snapshot())
+        self._in_sync_before = self._in_sync_replicas(self._cluster.status())
         before = [probes.confirm_count() for probes in self._declared]
         # Save the fault before injecting it, so that another worker can roll it back.
         self._fault = replace(self._fault, begun=True)
@@ -494,7 +494,7 @@ class _Stage:
         """Make node ``leader`` the leader of a probe queue."""
 
         def is_leader() -> bool:
-            current = _none_on_cluster_error(lambda: self._cluster.queue(*queue))
+            current = _none_on_cluster_error(lambda: self._cluster.queue_status(*queue))
             if current is None or current.leader is None:
                 return False
             if current.leader != leader and any(replica.node == leader for replica in current.replicas):
@@ -521,7 +521,7 @@ class _Stage:
         behind = set(self._in_sync_before)
 
         def caught_up() -> bool:
-            snapshot = _none_on_cluster_error(self._cluster.snapshot)
+            snapshot = _none_on_cluster_error(self._cluster.status)
             if snapshot is None or (killed and not _has_restarted(snapshot.nodes, self._faulted_node)):
                 return False
             existing_keys = {queue.key for queue in snapshot.queues}
@@ -576,7 +576,7 @@ class _Stage:
 
 def leader_of(cluster: Cluster, key: QueueKey) -> str | None:
     """Return the node of a queue's leader, or None if there is none or the cluster is unavailable."""
-    queue = _none_on_cluster_error(lambda: cluster.queue(*key))
+    queue = _none_on_cluster_error(lambda: cluster.queue_status(*key))
     return None if queue is None else queue.leader
 
 

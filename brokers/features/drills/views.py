@@ -126,7 +126,7 @@ class DrillView(OperationView):
             return self.cluster.slug
         try:
             target = self.parameters(form).drill_target
-            return ", ".join(target.nodes(self.cluster.adapter().snapshot()))
+            return ", ".join(target.nodes(self.cluster.adapter().status()))
         except (ValueError, ClusterError):
             return ""
 
@@ -135,7 +135,7 @@ class DrillView(OperationView):
         adapter, faults = self.cluster.adapter(), dict(FAULTS)
         if self.scope != "queue" or "kill_leader" in adapter.unsupported_capabilities:
             del faults["kill-leader"]
-        nodes = [node.name for node in adapter.snapshot().nodes]
+        nodes = [node.name for node in adapter.status().nodes]
         return {
             "faults": faults,
             "fault": form.get("fault", "transfer"),

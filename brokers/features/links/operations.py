@@ -21,6 +21,7 @@ from brokers.adapters.interfaces.shovels import (
     invalid_uri_reason,
     without_credentials,
 )
+from brokers.adapters.statistics import total
 from brokers.domain.health import Health
 from brokers.domain.types import Capability
 from brokers.framework.operations.base import (
@@ -352,7 +353,7 @@ class DeleteLink(ExistingLinkOperation):
                 row.name for row in policies if row.definition.get("federation-upstream") == params.name
             ]:
                 yield _("These policies still refer to the upstream: %s.") % format_names(names)
-        if backlog := sum(link.backlog or 0 for link in links):
+        if (backlog := total(link.backlog for link in links)) != 0:
             yield _("Backlog that will be lost: %s.") % plurals.messages(backlog)
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.domain.definition_items import SESSION_QUEUE, compare, extract_policies
 from brokers.domain.errors import ClusterUnavailable
-from brokers.domain.types import ClusterUpdate, Queue
+from brokers.domain.types import ClusterUpdate, Queue, count_bytes, count_messages
 from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
 from brokers.features.migration.usage import list_clients
@@ -147,7 +147,7 @@ class Assessment:
             "vhosts": len(self.vhosts),
             "queues": len(self._queues),
             "connections": len(self._connections),
-            "messages": sum(queue.messages or 0 for queue in self._queues),
+            "messages": count_messages(self._queues).value,
         }
 
     def _protocols(self) -> Iterator[Finding]:
@@ -286,7 +286,11 @@ class Assessment:
             "Exclusive and auto-delete queues are not copied: clients declare them again. Let them consume these "
             "backlogs before they switch."
         )
-        temporary = (item for item in self._queues if item.ready and (item.exclusive or item.auto_delete))
+        temporary = (
+            item
+            for item in self._queues
+            if item.ready_count.may_be_positive and (item.exclusive or item.auto_delete)
+        )
         yield from _if_any("difference", "temporary", text, _names(temporary))
         text = _(
             "Messages get new offsets and arrival times in these streams. Reset stored consumer offsets."
@@ -324,7 +328,7 @@ class Assessment:
         )
         yield from self._message_sizes()
         yield self._rates()
-        backlog, free = sum(queue.bytes or 0 for queue in self._queues), self._free_bytes_per_replica()
+        backlog, free = count_bytes(self._queues).known_part, self._free_bytes_per_replica()
         max_connections = self._node_count * self._installation.max_connections_per_node
         limits = (
             ("disk", _("Backlog and free disk space per replica"), backlog, free, size),

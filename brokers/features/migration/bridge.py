@@ -138,7 +138,7 @@ class VHostBridge:
         for link in self.links.values():
             link.close()
         for cluster in self.clusters.values():
-            for queue in cluster.current_snapshot().queues:
+            for queue in cluster.snapshot().queues:
                 if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
                     delete_stand_in(cluster, queue, if_empty=True)
 
@@ -196,7 +196,7 @@ class VHostBridge:
             history = route.history
             shovel = next((side for side in OPPOSITE if self._shovel(route, side).name in started), None)
             had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
-            is_unknown = any(queue.lacks_statistics for queue in route.queues.values())
+            is_unknown = any(queue.lacks_statistics or not queue.led for queue in route.queues.values())
             if (is_exact or is_unknown or shovel or history.shovel or had_shovel) and not route.is_stream:
                 for side, queue in route.queues.items():
                     route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
@@ -305,7 +305,10 @@ class VHostBridge:
                 continue
             route.history.shovel, route.status = side, _("moving")
             if side == "old" and is_drained_by_migration(source) and not route.history.was_used:
-                counts = {"backlog": source.ready or 0, "destination": baseline_of(route.queues["new"])}
+                counts = {
+                    "backlog": source.ready_count.known_part,
+                    "destination": baseline_of(route.queues["new"]),
+                }
                 route.history.baseline = route.history.baseline or counts
 
     def _measure(self, routes: Sequence[Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
@@ -317,7 +320,12 @@ class VHostBridge:
         for route in routes:
             history, old = route.history, route.queues.get("old")
             left: int | None = 0
-            is_copied = route.key in copies and self._shovel(route, "old").name in caught_up
+            # The shovel of a stream without a leader is idle, as if it had caught up.
+            is_copied = (
+                route.key in copies
+                and route.queues["old"].led
+                and self._shovel(route, "old").name in caught_up
+            )
             if not (is_copied and phase.is_ending):
                 history.stream_end = None
             elif history.stream_end is None:
@@ -329,7 +337,10 @@ class VHostBridge:
             if route.key in copies and not is_copied:
                 left, route.status = None, route.status or _("moving")
             elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
-                left, history.backlog = old.messages, max(history.backlog, old.messages or 0)
+                left, history.backlog = (
+                    old.message_count.value,
+                    max(history.backlog, old.message_count.known_part),
+                )
                 self.consumers += history.has_consumers("old", phase.now)
                 self.activity += sum(old.counts.values())
             problem = history.failure or self.mirror.errors.get(route.name, "")

@@ -67,7 +67,7 @@ class QueueHistory:
             had_consumers = queue.consumers or now < self.consumed_at.get(side, 0) + SETTLE_PERIOD_S
             is_get = queue.gets is not None or not (had_consumers or shovel == side)
             if not self.is_settling(now):
-                if (queue.consumers or 0) > (shovel == side):
+                if queue.consumer_count.known_part > (shovel == side):
                     self.consumed_at[side] = now
                 if is_get and gets > self.gets.get(side, 0):
                     self.polled_at[side] = now
@@ -114,14 +114,16 @@ def free_capacity(source: Queue, target: Queue, behavior: QueueBehavior) -> int 
 
     In that case it reaches its limit only when the queue would have reached it without a migration.
     """
-    settings, backlog, capacities = behavior.settings, source.messages or 0, []
-    if target.lacks_statistics and (settings.max_length is not None or settings.max_bytes is not None):
+    settings, backlog, capacities = behavior.settings, source.message_count.value, []
+    if (target.lacks_statistics or target.state != "running") and (
+        settings.max_length is not None or settings.max_bytes is not None
+    ):
         return 0  # A queue that cannot be counted may be full.
     if settings.max_length is not None:
-        capacities.append(settings.max_length - (target.messages or 0))
+        capacities.append(settings.max_length - target.message_count.known_part)
     if settings.max_bytes is not None and target.messages:
         # RabbitMQ reports sizes some seconds late, so the messages of one side may stand for those of both.
         sizes = [queue.bytes / queue.messages for queue in (source, target) if queue.bytes and queue.messages]
         if sizes:
             capacities.append(int((settings.max_bytes - sizes[-1] * target.messages) / sizes[0]))
-    return max(0, min(capacities)) if capacities and min(capacities) < backlog else None
+    return max(0, min(capacities)) if capacities and (backlog is None or min(capacities) < backlog) else None

@@ -153,7 +153,7 @@ class Mirror:
                 yield digest("queue", name)
             elif digest("queue", name) in self.shared:
                 # A queue in use is declared again, but only after a checkpoint has forgotten its bindings.
-                if not (queue.messages or queue.consumers):
+                if not (queue.message_count + queue.consumer_count).may_be_positive:
                     yield digest("queue", name)
                 continue
             elif not self._declare_queue(target, queue):

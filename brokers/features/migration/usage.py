@@ -12,6 +12,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, LinkKey
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
+from brokers.adapters.statistics import total
 from brokers.domain.definition_items import SESSION_QUEUE
 from brokers.domain.types import INTERNAL_PURPOSE, Queue
 
@@ -24,7 +25,7 @@ _LINK_CONNECTION: Final = re.compile(
 class Usage:
     """The use of one virtual host on RabbitMQ, according to its statistics."""
 
-    messages: int = 0
+    messages: int | None = 0
     clients: list[str] = field(default_factory=list)
 
 
@@ -70,7 +71,7 @@ def is_drained_by_migration(queue: Queue) -> bool:
 
 def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
     """Return the queues of ``vhosts`` that a migration empties, with exact counts."""
-    queues = filter(is_drained_by_migration, cluster.current_snapshot().queues)
+    queues = filter(is_drained_by_migration, cluster.snapshot().queues)
     return cluster.recount_all([queue for queue in queues if queue.vhost in vhosts])
 
 
@@ -78,7 +79,8 @@ def read_usage(rabbitmq: Cluster) -> dict[str, Usage]:
     """Return the usage of each virtual host. Raises ``ClusterError``."""
     usage = {vhost.name: Usage() for vhost in rabbitmq.administration().vhosts()}
     for queue in filter(is_drained_by_migration, rabbitmq.snapshot().queues):
-        usage.setdefault(queue.vhost, Usage()).messages += queue.messages or 0
+        entry = usage.setdefault(queue.vhost, Usage())
+        entry.messages = total((entry.messages, queue.message_count.value))
     for client in list_clients(rabbitmq):
         if client.vhost in usage:  # A connection has no virtual host during its handshake.
             usage[client.vhost].clients.append(describe_client(client))

@@ -26,8 +26,11 @@ def describe_obstacles(
     if clients := sorted(map(describe_client, list_clients(old, vhosts))):
         text = _("These clients are still connected to %(cluster)s: %(names)s. Switch them first.")
         yield text % {"cluster": side, "names": format_names(clients)}
-    # An unknown count is not a count of zero.
-    names = [queue_name(*queue.key) for queue in count_drained_queues(old, vhosts) if queue.messages != 0]
+    names = [
+        queue_name(*queue.key)
+        for queue in count_drained_queues(old, vhosts)
+        if queue.message_count.may_be_positive
+    ]
     for vhost in vhosts:
         delayed = count_delayed_messages(old, read_exchanges(old, vhost))
         names += [queue_name(vhost, name) for name, _count in delayed]

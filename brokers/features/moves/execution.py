@@ -13,7 +13,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import Overflow, PolicyRow
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, count_messages
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import QueueClients, has_exchange
@@ -33,6 +33,7 @@ from brokers.framework.operations.conservation import (
     baseline_of,
     compare_destination_depth,
     preflight,
+    reconcile,
     record_consumer_presence,
 )
 from brokers.framework.operations.risks import is_accepted, risk_refusal
@@ -56,7 +57,7 @@ def find_queues(cluster: Cluster, vhost: str, names: Sequence[str]) -> list[Queu
     """Return the queues in ``names`` that exist."""
     if len(names) != 1:
         wanted = {(vhost, name) for name in names}
-        return [queue for queue in cluster.current_snapshot().queues if queue.key in wanted]
+        return [queue for queue in cluster.snapshot().queues if queue.key in wanted]
     return [queue] if (queue := cluster.find_queue(vhost, names[0])) else []
 
 
@@ -123,7 +124,8 @@ def free_capacity(transfer: Transfer) -> int | None:
     settings = transfer.behavior.settings
     if settings.overflow is not Overflow.DROP_HEAD or settings.max_length is None:
         return None
-    return settings.max_length - (transfer.destination.messages or 0)
+    present = transfer.destination.messages
+    return 0 if present is None else settings.max_length - present
 
 
 class MoveRun:
@@ -190,9 +192,9 @@ class MoveRun:
         consumers = self._record_baselines(sources, transfers, started)
         has_started = self._start_shovels(sources, transfers, started)
         self._progress.observe(
-            left=unknown + len(lagging) + sum(source.messages or 0 for source in sources),
+            left=unknown + len(lagging) + count_messages(sources).known_part,
             # One consumer of each stream is its shovel.
-            consumers=consumers + sum(max(0, (stream.consumers or 0) - 1) for stream in streams),
+            consumers=consumers + sum(max(0, stream.consumer_count.known_part - 1) for stream in streams),
             # The shovel's deliveries are counted whichever protocol or feature brought the messages.
             activity=sum(sum(source.counts.values()) for source in (*sources, *streams)),
             has_shovels=has_started or bool(started - stream_shovels),
@@ -220,18 +222,17 @@ class MoveRun:
         """Return the source and the destination of each queue that is still moving."""
         link, names = self._link, [name for name in self._shovels if name not in self._failed]
         destinations = {queue.name: queue for queue in find_queues(link.target, link.target_vhost, names)}
-        pairs = []
+        pairs, sources = [], []
         for source in find_queues(link.source, link.source_vhost, names):
             if source.name not in destinations:
                 self._fail(source.name, _(DESTINATION_DELETED_MESSAGE))
-                continue
-            if source.type == "stream":
+            elif source.type == "stream":
                 pairs.append((source, destinations[source.name]))
-                continue
-            # The destination is counted first, so that a message that moves in between is not counted twice.
-            destination = link.target.recount(destinations[source.name])
-            pairs.append((link.source.recount(source), destination))
-        return pairs
+            else:
+                sources.append(source)
+        # The destinations are counted first, so that a message that moves in between is not counted twice.
+        counted = link.target.recount_all([destinations[source.name] for source in sources])
+        return [*pairs, *zip(link.source.recount_all(sources), counted, strict=True)]
 
     def _check_connections(self, started: frozenset[str]) -> bool:
         """Fail the queues whose shovels cannot stay connected. Return whether all shovels are connected now."""
@@ -281,10 +282,10 @@ class MoveRun:
         for source in sources:
             name, transfer = source.name, transfers[source.name]
             destination = transfer.destination
-            consumers = max(0, (source.consumers or 0) - (self._shovels[name].name in started))
+            consumers = max(0, source.consumer_count.known_part - (self._shovels[name].name in started))
             total += consumers
             baseline = self._baselines.get(name) or {
-                "backlog": source.ready or 0,
+                "backlog": source.ready_count.known_part,
                 "acked": source.counts.get("acked", 0),
                 "destination": baseline_of(destination),
             }
@@ -332,7 +333,10 @@ class MoveRun:
         for name in takewhile(lambda _name: time.monotonic() < deadline, missing):
             self._try_open(name, self._shovels[name].open_stream)
         caught_up = self._link.caught_up() if streams else frozenset()
-        return [stream for stream in streams if self._shovels[stream.name].name not in caught_up]
+        # The shovel of a stream without a leader is idle, as if it had caught up.
+        return [
+            stream for stream in streams if not stream.led or self._shovels[stream.name].name not in caught_up
+        ]
 
     def _try_open(self, name: str, open_shovel: Callable[[], None]) -> bool:
         try:
@@ -348,18 +352,18 @@ def _with_minimum_counts(queue: Queue, *, has_shovel: bool) -> Queue:
     """Return ``queue`` with lower bounds for uncertain counts, so that an unknown size does not stop the move."""
     # A running shovel's unacknowledged messages may be in the destination already.
     if has_shovel and queue.messages != queue.ready:
-        return replace(queue, messages=queue.ready or 0, bytes=0)
-    return replace(queue, bytes=queue.bytes or 0)
+        return replace(queue, messages=queue.ready_count.known_part, bytes=0)
+    return replace(queue, unacked=queue.unacked_count.known_part, bytes=queue.byte_count.known_part)
 
 
 def _progress_rows(sources: Iterable[Queue], queue_clients: QueueClients) -> list[list[object]]:
     """Return the name, the backlog and the clients of the queues that are not idle, the largest first."""
     rows: list[list[object]] = []
-    for queue in sorted(sources, key=lambda queue: -(queue.messages or 0)):
+    for queue in sorted(sources, key=lambda queue: -queue.message_count.known_part):
         clients = [queue_clients.by_queue[queue.name]] if queue.name in queue_clients.by_queue else []
         if queue.publish_rate:
             clients.append(_("receiving messages"))
-        if queue.messages or clients:
+        if queue.message_count.may_be_positive or clients:
             rows.append([queue.name, queue.messages, join_texts("; ", clients)])
     return rows[:MAX_REPORTED_QUEUES]
 
@@ -411,7 +415,9 @@ def describe_incomplete_copies(
             continue
         copy = target.find_queue(target_vhost or stream.vhost, stream.name)
         copied = target.recount(copy).messages if copy else 0
-        if (missing := stream.messages - (copied or 0)) > 0:
+        if copied is None:
+            yield from reconcile(CountComparison(queue_name(*stream.key), stream.messages, None))
+        elif (missing := stream.messages - copied) > 0:
             yield _(
                 "The copy of the stream %(queue)s lacks up to %(messages)s. RabbitMQ also counts stored consumer "
                 "offsets, and does not deliver compressed batches over AMQP 0-9-1. Retention can differ too."
@@ -424,12 +430,12 @@ def describe_incomplete_moves(link: ShovelBridge, result: Mapping[str, Any]) -> 
         yield _("%(queue)s was not moved completely. %(reason)s") % {"queue": name, "reason": reason}
     destinations = _moved_queues(link.target, link.target_vhost, result)
     for name, source in _moved_queues(link.source, link.source_vhost, result).items():
-        values = {"queue": name, "messages": plurals.messages(source.messages or 0)}
+        values = {"queue": name, "messages": plurals.messages(source.message_count.value)}
         if name in result["failed"]:
             continue
         if name not in destinations:
             yield _("The destination queue %(queue)s no longer exists.") % values
-        elif source.messages is None:
+        elif not source.message_count.is_known:
             yield _("The messages in the source queue %(queue)s could not be counted.") % values
         elif source.messages:
             yield _("The source queue %(queue)s still holds %(messages)s. Run the move again.") % values

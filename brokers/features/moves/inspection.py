@@ -96,7 +96,9 @@ def as_json(contents: Mapping[str, InspectionResult]) -> dict[str, Any]:
 
 def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, InspectionResult]:
     """Read the message properties of each queue where that is harmless. ``queues`` must have exact counts."""
-    contents = {queue.name: InspectionResult(is_complete=queue.messages == 0) for queue in queues}
+    contents = {
+        queue.name: InspectionResult(is_complete=not queue.message_count.may_be_positive) for queue in queues
+    }
     filled = [queue for queue in queues if queue.ready]
     if not filled:
         return contents
@@ -117,7 +119,7 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
                     break
     for queue in filled:
         entry = contents[queue.name]
-        entry.has_unread_backlog = not entry.is_complete and entry.inspected < (queue.ready or 0)
+        entry.has_unread_backlog = not entry.is_complete and entry.inspected < queue.ready_count.known_part
     return contents
 
 
@@ -163,9 +165,9 @@ def consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionRe
 
 
 def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionResult) -> Iterator[None]:
-    ready = queue.ready or 0
+    ready = queue.ready_count.known_part
     # Without statistics the size of the messages is unknown until the first batch has been read.
-    size = (queue.bytes or 0) // (queue.messages or 1) or BATCH_BYTES // 10
+    size = queue.byte_count.known_part // (queue.messages or 1) or BATCH_BYTES // 10
     while contents.inspected < ready:
         prefetch = max(1, min(BATCH_SIZE, BATCH_BYTES // size, ready - contents.inspected))
         # Cancelling a consumer keeps its deliveries unacknowledged, so the next consumer receives the next batch.

@@ -12,6 +12,7 @@ from brokers import models
 from brokers.adapters.control.mqtt import REPLICATED_QUEUES, RETAINED_QUEUE, topic_of
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.statistics import total
 from brokers.domain.errors import NotFound
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
@@ -55,7 +56,8 @@ class DeleteSession(OperationType[DeleteSessionParameters]):
         self, row: models.Cluster, cluster: Cluster, params: DeleteSessionParameters
     ) -> Plan[DeleteSessionParameters]:
         session = cluster.mqtt().session(params.vhost, params.client_id).session
-        messages = _("unknown") if session.queued is None else f"{session.queued + (session.unacked or 0):,}"
+        count = total((session.queued, session.unacked))
+        messages = _("unknown") if count is None else f"{count:,}"
         line = _(
             "The session will be deleted with its subscriptions (%(subscriptions)s) and "
             "undelivered messages (%(messages)s)."

@@ -13,8 +13,9 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
+from brokers.domain.counts import Count
 from brokers.domain.errors import RequestRejected
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_bytes, count_messages
 from brokers.framework.operations.base import (
     READS_QUEUES,
     WRITES_CLUSTER,
@@ -141,8 +142,10 @@ class Purge(BulkOperation[QueuesParameters]):
             queues = [queue for queue in queues if queue.type != "stream"]
             resolved = params.with_queues([queue.key for queue in queues])
         queues = with_current_counts(cluster, queues)
+        ready_count = Count.total(queue.ready_count for queue in queues)
         ready, unacked = (
-            sum(getattr(queue, counter) or 0 for queue in queues) for counter in ("ready", "unacked")
+            ready_count.known_part,
+            Count.total(queue.unacked_count for queue in queues).known_part,
         )
         if not queues:
             raise PreconditionFailed(_("None of the selected queues exist anymore."))
@@ -192,8 +195,8 @@ class Purge(BulkOperation[QueuesParameters]):
     def check(self, cluster: Cluster, params: QueuesParameters, key: QueueKey, evidence: Any) -> str:
         # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
         # many messages as before, or the broker removed none, and no publisher explains that.
-        ready = cluster.count_ready(key)
-        if not ready or evidence not in (0, ready) or cluster.queue(*key).publish_rate:
+        ready = cluster.count_ready(key).value
+        if ready == 0 or (ready and (evidence not in (None, 0, ready) or cluster.queue(*key).publish_rate)):
             return ""
         return _("%(queue)s still holds %(messages)s.") % {
             "queue": queue_name(*key),
@@ -262,7 +265,12 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         def delete(key: QueueKey) -> QueueActionResult:
             if_unused = params.if_unused
             if params.if_empty and not topology.if_empty_counts_unacked:
-                if cluster.queue(*key).unacked:
+                unacked = cluster.queue(*key).unacked_count
+                if not unacked.is_known:
+                    raise RequestRejected(
+                        _("The unacked messages of %s cannot be counted now.") % queue_name(*key)
+                    )
+                if unacked.may_be_positive:
                     raise RequestRejected(_("%s has unacked messages.") % queue_name(*key))
                 # The statistics are seconds old, so any consumer may hold messages.
                 if_unused = True
@@ -277,12 +285,16 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
     def check(self, cluster: Cluster, params: DeleteQueueParameters, key: QueueKey, evidence: Any) -> str:
         # A queue with fewer messages than were deleted is a new one that a client has declared since.
-        if not cluster.has_queue(key) or (cluster.count_ready(key) or 0) < evidence:
+        if not cluster.has_queue(key):
+            return ""
+        if evidence and (ready := cluster.count_ready(key)).is_known and ready.known_part < evidence:
             return ""
         return _("%s still exists, or a client has declared it again.") % queue_name(*key)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"])
+        if result["count"] is None:
+            return queues + "."
         messages = format_plural(
             "including %(count)s ready message.", "including %(count)s ready messages.", result["count"]
         )
@@ -290,8 +302,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
 
 def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
-    messages = sum(queue.messages or 0 for queue in queues)
-    if all(queue.messages is None for queue in queues):
+    if (messages := count_messages(queues).value) is None:
         yield _("%s will be deleted, including all messages.") % describe_queues(queues)
     else:
         yield ngettext(
@@ -324,8 +335,8 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
 
 def _total_size(queues: Sequence[Queue]) -> str:
     """Format the total size of the messages in ``queues``, or "size unknown" if the broker has not reported it."""
-    is_known = all(queue.bytes is not None for queue in queues if queue.messages)
-    return size(sum(queue.bytes or 0 for queue in queues)) if is_known else _("size unknown")
+    total = count_bytes(queues)
+    return size(total.value) if total.is_known else _("size unknown")
 
 
 def _has_history(histories: Histories, queues: Sequence[Queue]) -> bool:
@@ -353,7 +364,7 @@ def _delete_warnings(queues: Sequence[Queue]) -> Iterator[str]:
     queues = [queue for queue in queues if not queue.mqtt_role]
     if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
         yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")
-    if consumers := sum(queue.consumers or 0 for queue in queues):
+    if consumers := sum(queue.consumer_count.known_part for queue in queues):
         yield format_plural(
             "%(count)s consumer will be canceled. Its client must handle the cancellation.",
             "%(count)s consumers will be canceled. Their clients must handle the cancellation.",

@@ -33,6 +33,7 @@ from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.features.readiness.facts import Copy, Evidence, Facts, Method, Place
 from brokers.features.readiness.locations import Locator
 from brokers.features.standby.operations.rehearse import Rehearse
+from brokers.framework.live.watcher import statistics_of
 from brokers.models import Backup, Cluster, Operation
 from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
@@ -45,7 +46,7 @@ def collect_facts(cluster: Cluster) -> Facts:
     """Return the current facts. If the cluster is unreachable, they contain only the error."""
     try:
         adapter = cluster.adapter()
-        snapshot = adapter.snapshot()
+        snapshot = statistics_of(cluster).latest_snapshot()
         site = None if "standby" in adapter.unsupported_capabilities else adapter.standby().status()
         history = _history_copy(adapter, snapshot)
     except ClusterError as error:
@@ -86,9 +87,10 @@ def _history_copy(adapter: Adapter, snapshot: ClusterUpdate) -> Copy:
         applied = [policy for policy in policies if policy.name in (queue.policy, queue.operator_policy)]
         settings = behavior_of(queue, PolicyMatcher().definition(queue, applied)).settings
         # Retention counts from the publish, so an older or larger backlog is released when it is purged.
-        return (queue.bytes or 0) < settings.retention_bytes and 1000 * (
-            queue.oldest_age or 0
-        ) < settings.retention
+        return (
+            queue.byte_count.known_part < settings.retention_bytes
+            and 1000 * (queue.oldest_age or 0) < settings.retention
+        )
 
     queues = frozenset(
         queue.key for queue in snapshot.application_queues if not queue.mqtt_role and is_retained(queue)

@@ -13,8 +13,9 @@ from django.conf import settings
 from brokers.adapters.embedded.scratch import ScratchCluster, scratch_cluster
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterError, ClusterUnavailable, RequestRejected
-from brokers.domain.types import QueueKey
-from brokers.framework.operations.base import PreconditionFailed
+from brokers.domain.types import QueueKey, count_bytes, count_messages
+from brokers.framework.operations.base import PreconditionFailed, refuse_if
+from brokers.framework.operations.bulk import unknown_count_warnings
 from brokers.text.formatting import size
 from brokers.text.translatable import gettext as _
 
@@ -33,11 +34,9 @@ PROBE_BODY: Final = b"mqconsole rehearsal"
 def check_disk_space(cluster: Cluster) -> int:
     """Return the estimated bytes of a copy of ``cluster``. Raises ``PreconditionFailed`` if they do not fit."""
     snapshot = cluster.snapshot()
-    required = sum(
-        (queue.bytes or 0) + (queue.messages or 0) * MESSAGE_OVERHEAD_BYTES
-        for queue in snapshot.application_queues
-        if queue.replicated
-    )
+    queues = cluster.recount_all([queue for queue in snapshot.application_queues if queue.replicated])
+    refuse_if(next(unknown_count_warnings(queues), ""))
+    required = count_bytes(queues).known_part + count_messages(queues).known_part * MESSAGE_OVERHEAD_BYTES
     # The nodes may share this disk, and the copy must not raise their disk alarm.
     reserve = MIN_FREE_DISK_BYTES + max((node.disk_limit or 0 for node in snapshot.nodes), default=0)
     if required + reserve > (free := shutil.disk_usage(settings.MQ_HOME).free):

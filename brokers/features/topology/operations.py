@@ -23,6 +23,7 @@ from brokers.adapters.listing import Query, all_rows
 from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
 from brokers.domain.content import DELAYED
 from brokers.domain.errors import NotFound
+from brokers.domain.types import count_messages
 from brokers.framework.operations.base import (
     READS_CLUSTER,
     WRITES_CLUSTER,
@@ -503,7 +504,7 @@ def _loss_warnings(losses: Sequence[PredictedLoss]) -> Iterator[str]:
             "immediately."
         ) % {
             "queues": describe_queues([loss.queue for loss in unused]),
-            "messages": plurals.messages(sum(loss.queue.messages or 0 for loss in unused)),
+            "messages": plurals.messages(count_messages(loss.queue for loss in unused).value),
             "time": duration(min(loss.unused_for or 0 for loss in unused)),
         }
 
@@ -590,7 +591,7 @@ class ReleaseDelayed(
     ) -> Plan[DelayedMessagesParameters]:
         delayed = cluster.messages().delayed_summary((params.vhost, params.name))
         positions, until = params.positions, min(params.until or delayed.end, delayed.end)
-        count = delayed.messages or 0 if positions is None else len(positions)
+        count = delayed.messages if positions is None else len(positions)
         if delayed.unreadable_reason or not count:
             raise PreconditionFailed(delayed.unreadable_reason or _("This exchange has no delayed messages."))
         cursor = params.cursor or cluster.dead_letters().cursor((params.vhost, params.name, DELAYED))

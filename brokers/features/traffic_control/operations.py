@@ -11,6 +11,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import Count
 from brokers.domain.types import Capability, DeliveryGate, Queue, QueueKey
 from brokers.framework.operations.base import Plan, PreconditionFailed
 from brokers.framework.operations.bulk import (
@@ -237,7 +238,9 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
             return _("The circuit breaker of %s is still open, or has opened again.") % queue_name(*key)
         # The broker removes the limit as soon as no message is ready, which can be before this check.
         rate = _gate_of(queue).resume_rate
-        has_ended = rate is None and (evidence == params.delivery_rate or not queue.ready)
+        has_ended = rate is None and (
+            evidence == params.delivery_rate or not queue.ready_count.may_be_positive
+        )
         if rate != params.delivery_rate and not has_ended:
             return _("%s does not have the requested rate limit.") % queue_name(*key)
         return ""
@@ -254,7 +257,7 @@ def _can_resume(queue: Queue, params: ResumeParameters) -> bool:
 def _resume_lines(queues: Sequence[Queue], params: ResumeParameters) -> Iterator[str]:
     yield _("Deliveries from %(queues)s will resume, with a backlog of %(messages)s.") % {
         "queues": describe_queues(queues),
-        "messages": plurals.messages(sum(queue.ready or 0 for queue in queues)),
+        "messages": plurals.messages(Count.total(queue.ready_count for queue in queues).value),
     }
     if params.delivery_rate is not None:
         yield _rate_line(params.delivery_rate)
@@ -291,7 +294,7 @@ def _resume_warnings(queues: Sequence[Queue], params: ResumeParameters) -> Itera
 def _drain_time_s(queue: Queue, rate: float) -> float | None:
     """Return the time to deliver the backlog at ``rate``, or None if messages arrive at least as fast."""
     surplus = min(rate, _gate_of(queue).configured_rate or rate) - (queue.publish_rate or 0.0)
-    return (queue.ready or 0) / surplus if surplus > 0 else None
+    return queue.ready_count.known_part / surplus if surplus > 0 else None
 
 
 def _rate_line(rate: float) -> str:

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from brokers import models
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers import adapters, models
+from brokers.adapters.interfaces.statistics import Statistics
 from brokers.domain.types import ClusterUpdate
 from brokers.framework.live.history import SAMPLE_INTERVAL_S
 from brokers.framework.live.state import Delta, State
@@ -29,7 +29,11 @@ class ClusterWatcher(Follower[ClusterUpdate]):
     """Follows one cluster's changes until it is stopped or the process exits."""
 
     def __init__(
-        self, cluster: Cluster, name: str, connection_key: object = None, listeners: tuple[Listener, ...] = ()
+        self,
+        cluster: Statistics,
+        name: str,
+        connection_key: object = None,
+        listeners: tuple[Listener, ...] = (),
     ) -> None:
         super().__init__(f"watch {name}", cluster.watch)
         self.state = State()
@@ -73,6 +77,11 @@ _watchers: dict[int, ClusterWatcher] = {}
 _lock = threading.Lock()
 
 
+def statistics_of(cluster: models.Cluster) -> Statistics:
+    """Return the reads that may be stale. An import contract keeps operations from using this package."""
+    return adapters.connect(cluster.kind, cluster.settings)
+
+
 def get_watcher(cluster: models.Cluster) -> ClusterWatcher:
     """Return this process's watcher for a cluster, starting it on first use."""
     watcher = _watchers.get(cluster.pk)
@@ -97,7 +106,7 @@ def restart_if_reconfigured(cluster: models.Cluster) -> None:
 
 
 def _start_watcher(cluster: models.Cluster, listeners: tuple[Listener, ...] = ()) -> ClusterWatcher:
-    watcher = ClusterWatcher(cluster.adapter(), cluster.slug, cluster.connection_key, listeners)
+    watcher = ClusterWatcher(statistics_of(cluster), cluster.slug, cluster.connection_key, listeners)
     watcher.start()
     return watcher
 

@@ -17,6 +17,7 @@ from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
+from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
@@ -135,6 +136,7 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
     """
 
     @wraps(plan)
+    @forbid_statistics()
     def wrapper(self: Any, row: models.Cluster, cluster: Cluster, params: P) -> Plan[P]:
         params = self.load(params)
         with trace_context.span(

@@ -15,6 +15,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.statistics import total
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import (
@@ -53,7 +54,7 @@ class Progress:
     """The result of a bulk operation so far."""
 
     done: int = 0
-    count: int = 0
+    count: int | None = 0
     failed: list[list[str]] = field(default_factory=list)
     """The name and the error of each queue for which the broker rejected the request."""
     unconfirmed: list[list[Any]] = field(default_factory=list)
@@ -67,7 +68,7 @@ class Progress:
 class QueueActionResult(NamedTuple):
     """The result of applying a bulk operation, such as a purge, to one of its queues."""
 
-    messages: int = 0
+    messages: int | None = 0
     evidence: Any = None
     """A JSON value that ``BulkOperation.check`` needs in order to recognize the change."""
 
@@ -138,7 +139,7 @@ class BulkOperation(OperationType[Queues]):
         """Change one queue, read it back and update ``progress``. Raises ``ClusterError``."""
         effect = action(key)
         progress.done += 1
-        progress.count += effect.messages
+        progress.count = total((progress.count, effect.messages))
         if self.problem(cluster, params, key, effect.evidence):
             progress.unconfirmed.append([list(key), effect.evidence])
 
@@ -305,7 +306,7 @@ def describe_queues(queues: Sequence[Queue]) -> str:
 
 def unknown_count_warnings(queues: Iterable[Queue]) -> Iterator[str]:
     """Yield a warning about the queues whose message count is unknown."""
-    if uncounted_queues := [queue for queue in queues if queue.messages is None]:
+    if uncounted_queues := [queue for queue in queues if not queue.message_count.is_known]:
         yield _(
             "The message count of %s is unknown: the node is down or reports no statistics."
         ) % describe_queues(uncounted_queues)

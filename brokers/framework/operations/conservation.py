@@ -17,6 +17,7 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.adapters.queue_behavior import Priorities
+from brokers.domain.counts import Count
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.parameters import P
@@ -146,7 +147,7 @@ def preflight(transfer: Transfer) -> Iterator[Risk]:
 
 
 def _last_value_risk(transfer: Transfer) -> str:
-    if transfer.destination.mqtt_role != "retained" or not transfer.messages:
+    if transfer.destination.mqtt_role != "retained":
         return ""
     return _("it keeps one message per MQTT topic, so each message replaces the retained one or is dropped.")
 
@@ -196,10 +197,10 @@ def recount_length_limited_queues(
 
 
 def baseline_of(queue: Queue) -> Baseline:
-    """Record the counts of a destination queue before a transfer. An unknown message count is stored as 0."""
+    """Record the counts of a destination queue before a transfer. The depth is a lower bound."""
     return Baseline(
         time=time.time(),
-        depth=_depth(queue) or 0,
+        depth=_depth(queue).known_part,
         bytes=queue.bytes,
         term=queue.term,
         counts=dict(queue.counts),
@@ -221,8 +222,10 @@ def compare_destination_depth(
     on the preflight's prediction. ``is_upper_bound`` means that fewer messages may have been sent, ``is_locked``
     that no client could connect. A shortfall is not reported if consumers or an unchanged TTL explain it.
     """
-    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
-    name, depth = queue_name(*queue.key), _depth(queue)
+    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages
+    name, depth = queue_name(*queue.key), _depth(queue).value
+    if sent is None:
+        return CountComparison(name, baseline["depth"], None)
     conserved = CountComparison(name, sent, sent)
     if queue.mqtt_role:  # The depth hides arrivals. The broker reports messages without a recipient.
         return conserved
@@ -230,9 +233,11 @@ def compare_destination_depth(
     shortfall = CountComparison(name, baseline["depth"] + sent, depth)
     if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
         return conserved
+    if depth is None:
+        return shortfall
     before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
     drops_head = behavior.settings.overflow is Overflow.DROP_HEAD
-    is_full = behavior.settings.max_length is not None and (depth or 0) >= behavior.settings.max_length
+    is_full = behavior.settings.max_length is not None and depth >= behavior.settings.max_length
     if is_full and drops_head and not is_upper_bound:
         return shortfall
     limit = exceeded_limit(replace(transfer, destination=before))
@@ -249,8 +254,8 @@ def compare_destination_depth(
     return shortfall if is_locked or _has_no_removals(queue, baseline) else conserved
 
 
-def _depth(queue: Queue) -> int | None:
-    return queue.messages if queue.type == "stream" else queue.ready
+def _depth(queue: Queue) -> Count:
+    return queue.message_count if queue.type == "stream" else queue.ready_count
 
 
 def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
@@ -294,7 +299,7 @@ def exceeded_limit(transfer: Transfer) -> str:
     max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
     # Unacknowledged messages count, because a consumer can return them at any time.
     for name, limit, present, added in (
-        ("max-length", settings.max_length, queue.messages, transfer.messages),
+        ("max-length", settings.max_length, queue.message_count.value, transfer.messages),
         (
             "max-length-bytes",
             max_bytes if transfer.behavior.is_bounded else None,

@@ -15,6 +15,7 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Binding, Topology
 from brokers.adapters.listing import all_rows
 from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
+from brokers.domain.counts import Count
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import Job, refuse_if
@@ -306,12 +307,18 @@ class Destinations:
 
 def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
     """Return a lower bound for the unsent part of ``transfer``, after ``handled`` messages went to any queue."""
-    total, queue = transfer.messages or 0, transfer.destination
-    messages = max(0, total - handled)
+    queue = transfer.destination
+    messages = None if transfer.messages is None else max(0, transfer.messages - handled)
     # Counts are unknown during a leader election, and sizes while messages arrive. Neither is a reason to stop.
-    queue = replace(queue, messages=queue.messages or 0, bytes=queue.bytes or 0)
-    size = transfer.bytes or 0
+    queue = replace(
+        queue,
+        state="running",
+        unacked=0,
+        messages=queue.message_count.known_part,
+        bytes=queue.byte_count.known_part,
+    )
+    size = Count.estimated(transfer.bytes).known_part
     if handled:  # Sizes vary, so all growth of the destination is attributed to the transfer.
-        before = baseline["bytes"] if baseline else None
-        size = max(0, (before or 0) + size - (queue.bytes or 0))
+        before = Count.estimated(baseline["bytes"] if baseline else None)
+        size = max(0, before.known_part + size - queue.byte_count.known_part)
     return replace(transfer, destination=queue, messages=messages, bytes=size)

@@ -12,6 +12,7 @@ from django.db import IntegrityError, transaction
 from django.db.models import Q
 from django.utils import timezone, translation
 
+from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
@@ -179,7 +180,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
     try:
         cluster, params = adapter_for(operation), kind.load(operation.params)
-        outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
+        with forbid_statistics():
+            outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)
         span.set_error(str(error))

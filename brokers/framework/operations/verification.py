@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
 from brokers.framework.operations.parameters import P
@@ -32,6 +33,7 @@ class Outcome:
     error: str = ""
 
 
+@forbid_statistics()
 def verify_outcome(kind: OperationType[P], cluster: Cluster, params: P, result: Mapping[str, Any]) -> Outcome:
     """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
 

@@ -17,6 +17,7 @@ from django.db import DatabaseError, transaction
 from django.db.models import F, Q, QuerySet
 from django.utils import timezone
 
+from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names
@@ -298,6 +299,7 @@ class _Attempt:
                 self._fail(_("internal error; see the console log"))
                 raise
 
+    @forbid_statistics()
     def _run_steps(self, deadline: float) -> bool:
         operation = self._operation
         cluster = adapter_for(operation)

@@ -202,7 +202,7 @@ class Command(BaseCommand):
             usage = read_usage(self._row.adapter()).get(vhost)
             # The usage omits streams and links, so a virtual host that the user has named always runs.
             is_due = vhost == self._options["vhost"] or not MigrationState(self._row).is_migrated(vhost)
-            if usage and (is_due or usage.messages or usage.clients):
+            if usage and (is_due or usage.messages != 0 or usage.clients):
                 self._run(MIGRATE, {"vhost": vhost})
 
     def _run(self, name: str, values: Mapping[str, Any]) -> None:

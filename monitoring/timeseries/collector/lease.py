@@ -7,6 +7,7 @@ from typing import Final
 
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
+from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
 from monitoring.models.series import Collection
 from monitoring.timeseries import store
@@ -41,7 +42,7 @@ def _is_holder_partitioned(cluster: Cluster) -> bool:
     if not collected or collected.get("quorum"):
         return False
     try:
-        return bool(node_summary_values(cluster.adapter().snapshot().nodes)["quorum"])
+        return bool(node_summary_values(statistics_of(cluster).latest_snapshot().nodes)["quorum"])
     except ClusterError:
         return False  # This process has no better view of the cluster.
 

@@ -14,7 +14,7 @@ from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.statistics import total
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
-from brokers.framework.live.watcher import ClusterWatcher
+from brokers.framework.live.watcher import ClusterWatcher, statistics_of
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.models.series import LatestValues
@@ -104,7 +104,7 @@ class Collector:
             if kind in self._sampler.columns:
                 self._sampler.prime(kind, values)
         self._outages = events.load_outages(self._cluster)
-        watcher = ClusterWatcher(self._cluster.adapter(), self._cluster.slug)
+        watcher = ClusterWatcher(statistics_of(self._cluster), self._cluster.slug)
         changes = ClusterChanges(watcher)
         watcher.start()
         threads = [

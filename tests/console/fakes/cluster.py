@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import replace
 
 from brokers.adapters.control.standby import SiteStatus
-from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.domain.errors import ClusterUnavailable, NotFound
 from brokers.domain.health import Health
 from brokers.domain.types import (
@@ -63,7 +63,7 @@ def queue(name: str, vhost: str = "/", leader: str | None = "node1", **fields: o
     return replace(base, **fields)  # type: ignore[arg-type]  # the caller names Queue's fields
 
 
-class FakeCluster(Cluster):
+class FakeCluster(Adapter):
     """A cluster of three nodes and the given queues. ``put`` and ``drop`` change it and notify watchers."""
 
     def __init__(self, *queues: Queue) -> None:
@@ -100,13 +100,19 @@ class FakeCluster(Cluster):
             health=self.health_report,
         )
 
+    def _latest_snapshot(self) -> ClusterUpdate:
+        return self.snapshot()
+
+    def _latest_queue(self, vhost: str, name: str) -> Queue:
+        return self.queue(vhost, name)
+
     def health(self) -> Health | None:
         return self.health_report
 
     def queue(self, vhost: str, name: str) -> Queue:
         self._check_available()
         try:
-            return self.queues[vhost, name]
+            return replace(self.queues[vhost, name], exact_counts="all")
         except KeyError:
             raise NotFound(f"there is no queue {name!r} in virtual host {vhost!r}") from None
 

@@ -32,7 +32,7 @@ class Broker:
         self.elections = 0
         self.exchanges: list[DelayedExchange] = []
 
-    def current_snapshot(self) -> ClusterUpdate:
+    def snapshot(self) -> ClusterUpdate:
         rows = [Queue("/", name, leader="n1", replicas=REPLICAS) for name in ("a", "b")]
         return ClusterUpdate(full=True, queues=[*rows, Queue("/", "other", leader="n1", replicas=REPLICAS)])
 
@@ -69,9 +69,7 @@ class Broker:
 
 def take_cut(broker: Broker) -> ConsistentCut:
     scope = BackupScope([["/", "a"], ["/", "b"], ["/", "later", DELAYED]])
-    return take_consistent_cut(
-        cast(Cluster, broker), broker.current_snapshot().queues, cast(Content, broker), scope
-    )
+    return take_consistent_cut(cast(Cluster, broker), broker.snapshot().queues, cast(Content, broker), scope)
 
 
 def saved_positions(broker: Broker) -> dict[str, set[int]]:

@@ -122,8 +122,15 @@ class NodeApi(ManagementApi):
         return self.view.row_of_queue(info)
 
     async def do_queue_at_leader(self, command: api.GetQueueAtLeader, queue: LeaderQueue) -> Row:
-        self.view.refresh_queue(queue.info.group)
+        self.view.refresh_queues([queue.info.group])
         return self.view.row_of_queue(queue.info)
+
+    async def do_count_queues(self, command: api.CountQueues) -> list[Row]:
+        by_group = self._state.by_group
+        groups = [group for group in command.groups if group in by_group]
+        self.view.refresh_queues(groups)
+        rows = (self.view.row_of_queue(by_group[group]) for group in groups)
+        return [row for row in rows if row["leader"] == self._local.me.name]
 
     async def do_sync_queues(self, command: api.SyncQueues) -> api.Synced:
         return {"sequence": await self.view.sync_queues()}

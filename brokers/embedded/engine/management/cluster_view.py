@@ -495,13 +495,13 @@ class ClusterRows(Component):
             await asyncio.sleep(0)
         return self._queues_version
 
-    def refresh_queue(self, group: int) -> None:
-        """Recompute the statistics of one queue that this node leads, and send a change to peers and watchers."""
-        changed, _ = self._queue_rows.build_rows([group])
+    def refresh_queues(self, groups: list[int]) -> None:
+        """Recompute the statistics of queues that this node leads, and send changes to peers and watchers."""
+        changed, _ = self._queue_rows.build_rows(groups)
         if changed and self._is_running:
             self._send_report(changed)
         self._record_rows(changed)
-        self._detect_changes_now([group])
+        self._detect_changes_now(groups)
 
     def connections_of(self, node: int) -> int:
         """Return the number of connections that a node last reported, or 0 if it is unreachable."""

@@ -91,7 +91,7 @@ class TrafficControlApi(ManagementApi):
                     "check the queue's state, then try again"
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
-        self._view.refresh_queue(info.group)
+        self._view.refresh_queues([info.group])
         row = self._view.queue(info.vhost, info.name)
         if row is None:
             raise outcome_unknown(f"queue {info.name!r} was deleted while the change was being committed")

@@ -23,6 +23,8 @@ from brokers.backup_storage.manifest import Manifest, SkippedQueue, read_manifes
 from brokers.backup_storage.selection import BackupScope, Selection, describe_selection
 from brokers.backup_storage.store import Store
 from brokers.domain.content import SourceKey
+from brokers.domain.counts import Count
+from brokers.domain.types import Queue, count_messages
 from brokers.features.backups import console_database
 from brokers.features.backups.archive.extract import extract
 from brokers.features.backups.consistent_cut import list_sources
@@ -100,16 +102,18 @@ class BackUp(BackgroundOperation[BackUpParameters]):
         queues = cluster.snapshot().queues
         included, excluded = (
             list_sources(queues, content, backup_scope),
-            list_skipped_queues(queues, content, backup_scope),
+            {(skipped.vhost, skipped.name) for skipped in list_skipped_queues(queues, content, backup_scope)},
         )
         resolved = params.replace(name=f"{row.slug}-{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}")
         if selection and len(included) + len(excluded) < len(selection):
             raise PreconditionFailed(gettext("Some of the selected queues no longer exist."))
         delayed = sum(len(key) > 2 for key in included)
         numbers = {
-            "messages": plurals.messages(sum(source.messages for source in included.values())),
+            "messages": plurals.messages(
+                Count.total(source.message_count for source in included.values()).value
+            ),
             "queues": plurals.queues(len(included) - delayed),
-            "size": size(sum(source.bytes or 0 for source in included.values())),
+            "size": size(Count.total(source.byte_count for source in included.values()).value),
             "store": store.url,
         }
         uses_history = backs_up_history(cluster)
@@ -162,14 +166,19 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                     delayed,
                 )
             )
-        warnings = list(_exclusion_warnings(excluded, uses_history=uses_history))
+        warnings = list(
+            _exclusion_warnings(
+                [queue for queue in queues if queue.key in excluded], uses_history=uses_history
+            )
+        )
         if leaderless := [key for key, source in included.items() if source.leader is None]:
             text = gettext("The backup will be partial unless these queues elect a leader in time: %s.")
             warnings.append(text % _format_queues(leaderless))
         if incomplete := [
             queue
             for queue in queues
-            if queue.key in included and (queue.messages or 0) > included[queue.key].messages
+            if queue.key in included
+            and queue.message_count.known_part > included[queue.key].message_count.known_part
         ]:
             text = gettext(
                 "These queues will be saved only partially: %s. Their history lacks messages published "
@@ -222,7 +231,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             if total is None:
                 backup_scope = BackupScope(job.params.queues)
                 included = list_sources(cluster.snapshot().queues, cluster.content(), backup_scope)
-                total = sum(source.bytes or 0 for source in included.values())
+                total = sum(source.byte_count.known_part for source in included.values())
             # A worker that takes over in the middle of a part would have to read it again.
             yield Step(
                 {"backup": backup.pk},
@@ -329,7 +338,7 @@ def backs_up_history(cluster: Cluster) -> bool:
     return bool(unsupported_reason(cluster, "archive"))
 
 
-def _exclusion_warnings(excluded: Sequence[SkippedQueue], *, uses_history: bool) -> Iterator[str]:
+def _exclusion_warnings(excluded: Sequence[Queue], *, uses_history: bool) -> Iterator[str]:
     if not excluded:
         return
     names = ", ".join(row.name for row in excluded[:MAX_LISTED_QUEUES])
@@ -337,7 +346,7 @@ def _exclusion_warnings(excluded: Sequence[SkippedQueue], *, uses_history: bool)
         names += ", ..."
     numbers = {
         "count": f"{len(excluded):,}",
-        "messages": plurals.messages(sum(row.messages for row in excluded)),
+        "messages": plurals.messages(count_messages(excluded).value),
         "names": names,
     }
     if uses_history:

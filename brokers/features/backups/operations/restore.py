@@ -18,7 +18,7 @@ from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, SourceKey
 from brokers.domain.definition_items import SESSION_QUEUE, is_own_cluster_id
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.backups.message_loader import (
     BatchResult,
     RestoreCursor,
@@ -59,7 +59,7 @@ from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.risks import is_accepted, risk_refusal, risks_of_alterations
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
-from brokers.text.formatting import size
+from brokers.text.formatting import number, size
 from brokers.text.translatable import format_plural, gettext, gettext_lazy, ngettext
 
 CHECKPOINT_INTERVAL_BYTES: Final = 8 << 20
@@ -163,7 +163,7 @@ class Restore(MessageTransfer[RestoreParameters]):
         uid, present = definitions.cluster
         refusals = _naming_refusals(queues, renaming, scope.saved, present, params.definitions)
         refuse_if(next(chain(_selection_refusals(queues, cluster, params), refusals), ""))
-        existing = {queue.key: queue for queue in cluster.current_snapshot().queues}
+        existing = {queue.key: queue for queue in cluster.snapshot().queues}
         warnings = [*partial_warnings(manifest.read_failures), *scope.postponed(cluster).values()]
         warnings += target_warnings(queues, renaming, {} if scope.is_repeatable else existing)
         if manifest.cluster_name != row.name or manifest.cluster_id != uid:
@@ -537,7 +537,7 @@ def target_warnings(
 ) -> Iterator[str]:
     targets = [renaming.target(queue.key) for queue in queues]
     target_queues = [existing[target] for target in targets if len(target) == 2 and target in existing]
-    non_empty = [queue for queue in target_queues if queue.messages]
+    non_empty = [queue for queue in target_queues if queue.message_count.may_be_positive]
     if non_empty:
         yield format_plural(
             "%(count)s of these queues already holds messages (%(messages)s). Restored messages are "
@@ -545,7 +545,7 @@ def target_warnings(
             "%(count)s of these queues already hold messages (%(messages)s). Restored messages are "
             "appended, even if they are still in the queue.",
             len(non_empty),
-            messages=f"{sum(queue.messages or 0 for queue in non_empty):,}",
+            messages=number(count_messages(non_empty).value),
         )
     if any(queue.consumers for queue in target_queues):
         yield gettext("The queues have consumers, which will receive the restored messages immediately.")

@@ -40,7 +40,7 @@ def restore_transfers(
 
     Assumes that the definitions ``created`` are imported first.
     """
-    existing = {queue.key: queue for queue in cluster.current_snapshot().queues}
+    existing = {queue.key: queue for queue in cluster.snapshot().queues}
     new_queues = [queue_from_definition(item.row) for item in created if item.section == "queues"]
     queues = {queue.key: queue for queue in new_queues} | existing
     targets = [target for target in targets if target.key in queues]
@@ -118,7 +118,7 @@ def _current_queues(
     Existence is taken from the definitions ``present``, because a cluster snapshot may not have new queues yet.
     """
     keys = {target.key for target in targets}
-    listed = {queue.key: queue for queue in cluster.current_snapshot().queues}
+    listed = {queue.key: queue for queue in cluster.snapshot().queues}
     queues = [
         listed.get(queue.key, queue)
         for queue in map(queue_from_definition, present.get("queues", ()))

@@ -93,7 +93,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters
     ) -> Plan[RestoreQueueParameters]:
         params, outages = _with_archive(row, params)
-        existing = {queue.key: queue for queue in cluster.current_snapshot().queues}
+        existing = {queue.key: queue for queue in cluster.snapshot().queues}
         successor = existing.get((params.vhost, params.name))
         if successor is not None and not successor.replicated:
             raise PreconditionFailed(
@@ -137,7 +137,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         [archived] = [
             queue_from_definition(item.row) for item in definitions.wanted if item.section == "queues"
         ]
-        existing = [queue for queue in cluster.current_snapshot().queues if queue.key == archived.key]
+        existing = [queue for queue in cluster.snapshot().queues if queue.key == archived.key]
         policies = extract_policies(definitions.creatable)
         behaviors = cluster.topology().behaviors(existing or [archived], policies)
         [queue] = recount_length_limited_queues(cluster, existing, behaviors) or [archived]

@@ -160,7 +160,7 @@ class SearchView(ClusterView):
             key=lambda queue: (
                 queue.name.casefold() != first,
                 not queue.name.casefold().startswith(first),
-                -(queue.messages or 0),
+                -queue.message_count.known_part,
                 queue.name,
             )
         )

@@ -75,8 +75,8 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
     ) -> Plan[SelectionParameters]:
         queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
         resolved, _origin_queues, filters = resolve_selection(row, params, dead_letters)
-        unreadable, required_bytes = 0, queue.bytes or 0
-        if not params.is_whole_queue:
+        unreadable, required_bytes = 0, queue.byte_count.value
+        if required_bytes is None or not params.is_whole_queue:
             required_bytes = dead_letters.count(queue.key, message_selection(resolved))[1]
         if not dead_letters.can_read_beyond_summary and params.positions is None:
             grouping = dead_letters.groups(queue.key)

@@ -387,7 +387,7 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
         Otherwise the node would keep replaying until it has not been polled for a minute.
         """
         try:
-            nodes = [node.name for node in cluster.snapshot().nodes]
+            nodes = [node.name for node in cluster.status().nodes]
         except ClusterError:
             return
         for node in nodes:
@@ -500,7 +500,7 @@ class _ReplayMonitor:
 
     def _find_running(self) -> Replay | None:
         """Return the replay's status if a node is already running it."""
-        for node in self._cluster.snapshot().nodes:
+        for node in self._cluster.status().nodes:
             try:
                 status = self._retained.replay_status(self._name, node.name)
             except (NotFound, ClusterUnavailable):

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.types import count_messages
 from brokers.features.migration.definitions import select_items
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
 from brokers.features.migration.state import FINISH, MigrationState, embedded_row
@@ -44,7 +45,7 @@ class Comparison:
 
     def lines(self) -> Iterator[str]:
         """Yield the counts of each virtual host."""
-        targets = self._embedded.current_snapshot().application_queues
+        targets = self._embedded.snapshot().application_queues
         for vhost in self.vhosts:
             old, new = ([queue for queue in side if queue.vhost == vhost] for side in (self._queues, targets))
             yield _(
@@ -53,9 +54,9 @@ class Comparison:
             ) % {
                 "vhost": vhost,
                 "old_queues": plurals.queues(len(old)),
-                "old_messages": plurals.messages(sum(queue.messages or 0 for queue in old)),
+                "old_messages": plurals.messages(count_messages(old).value),
                 "new_queues": plurals.queues(len(new)),
-                "new_messages": plurals.messages(sum(queue.messages or 0 for queue in new)),
+                "new_messages": plurals.messages(count_messages(new).value),
             }
         yield _("Compared %s. Nothing was deleted on RabbitMQ.") % plurals.definitions(len(self._items))
 
@@ -70,7 +71,7 @@ class Comparison:
         names = (
             queue_name(*queue.key)
             for queue in self._queues
-            if (queue.messages or queue.lacks_statistics)
+            if queue.message_count.may_be_positive
             and not (is_drained_by_migration(queue) or queue.type == "stream")
             and (queue.exclusive or queue.auto_delete) == is_temporary
         )

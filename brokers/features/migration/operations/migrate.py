@@ -14,9 +14,10 @@ from brokers import models
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import Item, definitions_of, format_items
 from brokers.domain.errors import NotFound
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
@@ -80,7 +81,7 @@ def _format_sorted(names: Iterable[str]) -> str:
 
 
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
-    queues = cluster.current_snapshot().queues
+    queues = cluster.snapshot().queues
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
@@ -129,7 +130,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             "old": old_row.name,
             "new": new_row.name,
             "vhosts": format_names(params.vhosts),
-            "messages": plurals.messages(sum(queue.messages or 0 for queue in queues)),
+            "messages": plurals.messages(count_messages(queues).value),
             "clients": _format_sorted(map(describe_client, clients)) or _("none"),
             "prefetch": PREFETCH,
         }
@@ -181,7 +182,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             _("The messages of these delay queues start their TTL again, and are therefore late: %s."): [
                 queue.name
                 for queue in queues
-                if queue.messages
+                if queue.message_count.may_be_positive
                 and queue.is_delay_queue
                 and not direction.expiry_wait_s(direction.QueueHistory(), queue)
             ],
@@ -198,7 +199,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
         # Length limits are respected by the run, and the assessment reports differences in priorities.
         old, new = (side.adapter() for side in self._rows(params))
-        targets = {queue.key: queue for queue in new.current_snapshot().queues}
+        targets = {queue.key: queue for queue in new.snapshot().queues}
         sources = [queue for queue in count_drained_queues(old, params.vhosts) if queue.key in targets]
         before = old.topology().behaviors(sources)
         for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
@@ -237,8 +238,8 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
                 phase = Phase(now, cursor["started_at"], unused_since if is_cutover else None, is_ending)
                 queues: dict[direction.Side, Sequence[Queue]] = {
-                    "old": old.current_snapshot().queues,
-                    "new": new.current_snapshot().queues,
+                    "old": old.snapshot().queues,
+                    "new": new.snapshot().queues,
                 }
                 for bridge in bridges:
                     bridge.poll(queues, phase, accepts_loss=is_accepted("loss", params))
@@ -316,7 +317,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
         streams, short_copies = [], []
-        for queue in old.current_snapshot().queues:
+        for queue in old.snapshot().queues:
             if (history := histories.get(queue.key)) and history.stream_end is not None:
                 notices = list(describe_incomplete_copies(old, [queue], new))
                 streams.append(StreamCopy(queue.vhost, queue.name, history.stream_end, bool(notices)))
@@ -374,7 +375,10 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
 
 def _report(bridges: Sequence[VHostBridge], clients: Sequence[Connection]) -> dict[str, Any]:
     """Return the cursor's state of the bridges, and the progress that the operation's page shows."""
-    rows = sorted((row for bridge in bridges for row in bridge.rows), key=lambda row: -(row["left"] or 0))
+    rows = sorted(
+        (row for bridge in bridges for row in bridge.rows),
+        key=lambda row: -Count.estimated(row["left"]).known_part,
+    )
     fields = ("name", "peer", "user", "protocol", "vhost")
     return {
         "bridges": {bridge.vhost: bridge.as_json() for bridge in bridges},

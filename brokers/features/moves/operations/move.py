@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_m
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.domain.content import Definitions
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
     Item,
     compare,
@@ -26,7 +27,7 @@ from brokers.domain.definition_items import (
     short_name,
 )
 from brokers.domain.errors import NotFound, RequestRejected
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, count_bytes, count_messages
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
@@ -116,12 +117,12 @@ def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.
     raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
 
 
-def _plan_values(row: models.Cluster, link: ShovelBridge, messages: int) -> dict[str, Any]:
+def _plan_values(row: models.Cluster, link: ShovelBridge, messages: Count) -> dict[str, Any]:
     """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
     return {
         "cluster": link.target_name,
-        "messages": plurals.messages(messages),
-        "time": estimate_duration(messages),
+        "messages": plurals.messages(messages.value),
+        "time": estimate_duration(messages.known_part),
         "shovel_cluster": link.target_name if link.runs_in_destination else row.name,
         "other": row.name if link.runs_in_destination else link.target_name,
         "addresses": ", ".join(link.addresses()),
@@ -146,7 +147,7 @@ def _with_inspection(
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
     refuse_if(unconvertible_notice(contents))
-    refuse_if(byte_limit_refusal(link.target, link.target_vhost, sum(queue.bytes or 0 for queue in queues)))
+    refuse_if(byte_limit_refusal(link.target, link.target_vhost, count_bytes(queues).known_part))
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
@@ -180,7 +181,9 @@ def _planned_sources(link: ShovelBridge, params: MoveParameters, names: Sequence
     sources = []
     for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
         contents = params.inspection_of(queue.name)
-        is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
+        is_exact = (
+            contents.is_complete and queue.messages is not None and contents.inspected >= queue.messages
+        )
         sources.append(
             replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
         )
@@ -230,7 +233,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         )
         refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
         [queue] = cluster.recount_all([queue])
-        values = _plan_values(row, link, queue.messages or 0)
+        values = _plan_values(row, link, queue.message_count)
         lines = [
             *spec.lines(other.name),
             _("%(messages)s will be moved in about %(time)s, followed by any that are published meanwhile.")
@@ -339,7 +342,7 @@ class MoveVHost(Move[MoveParameters]):
         to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
         refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
         moving = cluster.recount_all(moving)
-        values = _plan_values(row, link, sum(queue.messages or 0 for queue in moving))
+        values = _plan_values(row, link, count_messages(moving))
         values |= {"missing": format_items(missing), "queues": plurals.queues(len(moving))}
         lines = [
             _("These definitions will be created in %(cluster)s first: %(missing)s.") % values
@@ -435,7 +438,7 @@ class MoveVHost(Move[MoveParameters]):
                 text = _("No message was moved, because the destination rejected these definitions: %s")
                 raise RequestRejected(text % "; ".join(cursor["conflicts"]))
             queues = find_queues(cluster, link.source_vhost, job.params.names)
-            cursor["max_backlog"] = sum(queue.messages or 0 for queue in queues)
+            cursor["max_backlog"] = count_messages(queues).known_part
             yield Step(dict(cursor), note=_("imported the definitions"))
         cursor = yield from MoveRun(link, job.params, cursor).steps()
         return {**self.partial_result(cursor), "cluster": link.target_name, "baselines": cursor["baselines"]}
@@ -448,7 +451,11 @@ class MoveVHost(Move[MoveParameters]):
         for definition in _missing_definitions(link, params):
             yield _("Missing at the destination: %s.") % definition
         for queue in _queues_to_define(cluster, link.source_vhost, link.target):
-            if queue.name not in params.names and queue.messages and not link.refusal(queue):
+            if (
+                queue.name not in params.names
+                and queue.message_count.may_be_positive
+                and not link.refusal(queue)
+            ):
                 yield (
                     _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
                 )
@@ -593,7 +600,7 @@ def progress_table_rows(cursor: Mapping[str, Any]) -> list[tuple[str, int | None
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Return the queues of a virtual host, excluding the console's own."""
-    queues = cluster.current_snapshot().application_queues
+    queues = cluster.snapshot().application_queues
     return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 

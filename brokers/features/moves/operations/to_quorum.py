@@ -29,7 +29,7 @@ from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, R
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
 from brokers.features.moves.inspection import (
     InspectedParameters,
@@ -173,7 +173,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         temporary = sum((vhost, temporary_queue_name(name)) not in known for _vhost, name in basis["queues"])
         refuse_if(queue_limit_refusal(cluster, vhost, temporary))
         moving = cluster.recount_all([known[key] for key in keys if key in known and key not in skipped])
-        messages = sum(queue.messages or 0 for queue in moving)
+        messages = count_messages(moving).known_part
         if messages > MAX_MESSAGES:
             reason = _(
                 "The queues hold %(messages)s, but at most %(maximum)s can be transferred at once. Consume "
@@ -266,7 +266,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             conversion.prepare(policies)  # fail on unsupported arguments before any client is affected
         cursor = {"counts": {}, **job.cursor, "queues": job.params.queues, "done": done}
         cursor["limit"] = _connection_limit(cluster, vhost)
-        timeout = _lock_timeout_s(len(conversions), sum(queue.messages or 0 for queue in queues))
+        timeout = _lock_timeout_s(len(conversions), count_messages(queues).known_part)
         connect = cluster.connector(vhost=vhost)
         # No connection can be opened during the lock, and an unconvertible message closes the one that inspects.
         with closing(connect()) as inspector, closing(connect()) as client:
@@ -385,7 +385,7 @@ class QueueConversion:
         """Replace the queue with a quorum queue, yielding the size of each batch that was transferred."""
         old = self.find(self.name)
         size = max(
-            (item.bytes or 0) // max(1, item.messages or 0)
+            item.byte_count.known_part // max(1, item.message_count.known_part)
             for item in (old, self.find(self.temporary_name))
             if item
         )
@@ -569,8 +569,8 @@ def _transfers(
     for queue, destination in zip(queues, planned, strict=True):
         entry, source = contents[queue.name], before[queue.key]
         # Sizes and priorities that are not known yet are checked after the clients have been disconnected.
-        size = entry.bytes if entry.is_complete else queue.bytes or 0
-        messages = max(queue.messages or 0, entry.inspected if entry.is_complete else 0)
+        size = entry.bytes if entry.is_complete else queue.byte_count.known_part
+        messages = max(queue.message_count.known_part, entry.inspected if entry.is_complete else 0)
         priorities = None if entry.has_unconvertible else frozenset(entry.priorities)
         transfer = Transfer(destination, after[queue.key], messages, size, source, priorities)
         if transfer.behavior.settings.rejects_publishes and (limit := exceeded_limit(transfer)):

@@ -49,7 +49,7 @@ class ScanDisk(OperationType[NodeParameters]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
-        if not require_node(cluster.snapshot(), params.node).running:
+        if not require_node(cluster.status(), params.node).running:
             raise PreconditionFailed(_("%s is not running. Start it before you scan its disk.") % params.node)
         lines = (
             _("%s will verify the checksums of its log and snapshots, at a limited rate.") % params.node,
@@ -58,14 +58,14 @@ class ScanDisk(OperationType[NodeParameters]):
         return Plan(lines, params=params)
 
     def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
-        previous_scan_at = require_node(cluster.snapshot(), params.node).scan_finished_at
+        previous_scan_at = require_node(cluster.status(), params.node).scan_finished_at
         cluster.node_control().start_disk_scan(params.node)
         return {"node": params.node, "previous_scan_at": previous_scan_at}
 
     def verify_result(
         self, cluster: Cluster, params: NodeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        node = require_node(cluster.snapshot(), params.node)
+        node = require_node(cluster.status(), params.node)
         if node.scan_progress is None and node.scan_finished_at == result["previous_scan_at"]:
             yield _("%s has not started a disk scan.") % params.node
 

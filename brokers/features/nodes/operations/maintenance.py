@@ -71,7 +71,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
     ) -> Plan[DrainNodeParameters]:
-        snapshot, name = cluster.snapshot(), params.node
+        snapshot, name = cluster.status(), params.node
         node = require_node(snapshot, name)
         refuse_if(_drain_refusal(snapshot, node))
         stops_replicas = cluster.node_control().drain_stops_replicas
@@ -115,7 +115,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             yield _("%s still leads queues that another node could lead.") % node
         # A node that stops its replicas leads nothing, whether or not another replica has taken over. The plan
         # has warned about the queues that lose their majority.
-        for queue in queues_on_node(cluster.snapshot().queues, node):
+        for queue in queues_on_node(cluster.status().queues, node):
             if queue.leader is None and 2 * queue.online_replica_count > len(queue.replicas):
                 yield _("%s has no leader.") % queue_name(*queue.key)
 
@@ -149,7 +149,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         name = params.node
-        node = require_node(cluster.snapshot(), name)
+        node = require_node(cluster.status(), name)
         lines = [
             _("%s will be able to lead queues and accept clients again.") % name,
             _(
@@ -311,7 +311,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
-        snapshot, name = cluster.snapshot(), params.node
+        snapshot, name = cluster.status(), params.node
         node = require_node(snapshot, name)
         if not node.running and cluster.node_control().process(name) is None:
             raise PreconditionFailed(
@@ -333,13 +333,13 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
         self, cluster: Cluster, job: Job[NodeProcessParameters]
     ) -> Generator[Step, None, dict[str, Any]]:
         name, old_pid = job.params.node, job.params.pid
-        node = find_node(cluster.snapshot(), name)
+        node = find_node(cluster.status(), name)
         if node is not None and node.running and node.pid == old_pid:
             cluster.node_control().restart(name)
         yield Step({"asked": True}, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
         stall_detector = StallDetector(_("%s has not restarted") % name)
         while True:
-            node = find_node(cluster.snapshot(), name)
+            node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:
                 return {"node": name, "pid": node.pid, "uptime": node.uptime}
             has_exited = node is None or node.pid != old_pid
@@ -355,7 +355,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     def verify_result(
         self, cluster: Cluster, params: NodeProcessParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        node = find_node(cluster.snapshot(), params.node)
+        node = find_node(cluster.status(), params.node)
         if node is None or not node.running:
             yield _("%s is not running.") % params.node
         elif node.pid == params.pid:
@@ -459,7 +459,7 @@ class KillNode(OperationType[NodeProcessParameters]):
 def _snapshot_or_empty(cluster: Cluster) -> ClusterUpdate:
     """Return a cluster snapshot, or an empty one with the error in ``lost`` if no node responds."""
     try:
-        return cluster.snapshot()
+        return cluster.status()
     except ClusterUnavailable as error:
         return ClusterUpdate(lost=str(error))
 

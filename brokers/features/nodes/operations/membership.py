@@ -314,7 +314,7 @@ class AddNode(BackgroundOperation[MembershipParameters]):
             yield Step({"added": added}, 1, 3, 0, _("created %s, which is starting") % added)
         stall_detector = StallDetector(_("%s has not started") % added)
         while True:
-            node = find_node(cluster.snapshot(), added)
+            node = find_node(cluster.status(), added)
             if node is not None and node.running:
                 return {"node": added, "amqp": node.amqp}
             stall_detector.observe(node.state if node else "")
@@ -343,10 +343,12 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
-        snapshot, name = cluster.snapshot(), params.node
-        hosted = queues_on_node(snapshot.queues, name)
+        snapshot, name = cluster.status(), params.node
         basis = {"state": require_node(snapshot, name).state, "nodes": len(snapshot.nodes)}
         refuse_if(removal_refusal(snapshot, name))
+        # The status explains a missing majority, but only a confirmed read lists every queue.
+        snapshot = cluster.snapshot()
+        hosted = queues_on_node(snapshot.queues, name)
         warnings = list(removal_warnings(snapshot, name, hosted))
         if cluster.node_control().has_peer_list():
             warnings.append(
@@ -399,7 +401,7 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
             if not job.was_interrupted:
                 raise
         stall_detector = StallDetector(_("%s is still a member") % name)
-        while find_node(cluster.snapshot(), name) is not None:
+        while find_node(cluster.status(), name) is not None:
             stall_detector.observe("")
             yield Step(
                 {"moved": moved, "shrunk": shrunk}, moved, moved + 1, 0, _("%s is leaving the cluster") % name

@@ -66,7 +66,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: UpgradeParameters
     ) -> Plan[UpgradeParameters]:
-        snapshot, version = cluster.snapshot(), params.version
+        snapshot, version = cluster.status(), params.version
         by_version = machines_by_version(snapshot.nodes)
         basis = {"versions": by_version}
         refuse_if(_upgrade_refusal(snapshot, by_version, version))
@@ -92,7 +92,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
         machines: list[Machine] = job.params.machines
         done, version = job.cursor.get("done", 0), job.cursor.get("version", job.params.version)
         while done < len(machines):
-            snapshot = cluster.snapshot()
+            snapshot = cluster.status()
             machine = _with_current_nodes(machines[done], snapshot)
             if not machine["nodes"]:
                 done += 1
@@ -118,7 +118,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
         self, cluster: Cluster, params: UpgradeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         upgraded = {machine["address"] for machine in params.machines}
-        for node in cluster.snapshot().nodes:
+        for node in cluster.status().nodes:
             if not node.running:
                 yield _("%s is not running.") % node.name
             elif node.version != result["version"]:
@@ -128,9 +128,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
 
     def halt(self, cluster: Cluster, job: Job[UpgradeParameters]) -> None:
         for machine in job.params.machines[job.cursor.get("done", 0) :][:1]:
-            _return_machine_to_service(
-                cluster.node_control(), _with_current_nodes(machine, cluster.snapshot())
-            )
+            _return_machine_to_service(cluster.node_control(), _with_current_nodes(machine, cluster.status()))
 
 
 def machines_by_version(nodes: Iterable[Node]) -> dict[str, list[str]]:

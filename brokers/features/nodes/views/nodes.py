@@ -302,7 +302,7 @@ class UpgradeView(AllNodesOperationView):
 
     @cached_property
     def _versions(self) -> dict[str, list[str]]:
-        return machines_by_version(self.cluster.adapter().snapshot().nodes)
+        return machines_by_version(self.cluster.adapter().status().nodes)
 
 
 class RebalanceView(AllNodesOperationView):

@@ -143,13 +143,13 @@ class ReplicaChoiceView(ClusterView):
         }
         try:
             adapter = self.cluster.adapter()
-            queue = context["queue"] = adapter.queue(vhost, name)
+            queue = context["queue"] = adapter.queue_status(vhost, name)
             refusals = adapter.unsupported_capabilities_for(queue)
             context["change_refusal"] = refusals.get("change_replicas", "")
             context["choices"] = list(
                 self._choices(
                     queue,
-                    list(adapter.snapshot().nodes),
+                    list(adapter.status().nodes),
                     can_transfer_leadership="transfer_leadership" not in refusals,
                 )
             )

@@ -49,7 +49,7 @@ class TransferLeadersView(BulkQueueOperationView):
     has_live_preview = True
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
-        nodes = self.cluster.adapter().snapshot().nodes
+        nodes = self.cluster.adapter().status().nodes
         running = sorted(node.name for node in nodes if node.state == "running")
         return {**super().extra_context(form), "nodes": running}
 
@@ -126,6 +126,6 @@ class FailoverView(QueueOperationView):
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         adapter = self.cluster.adapter()
-        queue = adapter.queue(self.names["vhost"], self.names["name"])
+        queue = adapter.queue_status(self.names["vhost"], self.names["name"])
         can_choose = "transfer_leadership" not in adapter.unsupported_capabilities_for(queue)
         return {"candidates": leader_candidates(queue) if can_choose else ()}

@@ -88,13 +88,13 @@ class LaggingReplica:
 TABLE: Final = Table[Lag](
     (
         Column("name", _("Queue"), lambda lag: (lag.queue.name.casefold(), lag.queue.name, lag.queue.vhost)),
-        Column("depth", _("Messages"), lambda lag: lag.queue.messages or 0, numeric=True),
+        Column("depth", _("Messages"), lambda lag: lag.queue.message_count.known_part, numeric=True),
         Column("oldest", _("Oldest"), lambda lag: lag.queue.oldest_age or 0.0, numeric=True),
         Column("trend", _("Trend"), lambda lag: lag.growth or 0.0, numeric=True),
         Column("drains", _("Estimated time to drain"), lambda lag: lag.drains_in, numeric=True),
         Column("publish", _("Publish rate"), lambda lag: lag.queue.publish_rate or 0.0, numeric=True),
         Column("ack", _("Ack rate"), lambda lag: lag.queue.ack_rate or 0.0, numeric=True),
-        Column("consumers", _("Consumers"), lambda lag: lag.queue.consumers or 0, numeric=True),
+        Column("consumers", _("Consumers"), lambda lag: lag.queue.consumer_count.known_part, numeric=True),
     ),
     sort="-oldest",
 )
@@ -132,7 +132,7 @@ class LagPage(Page):
             "headings": TABLE.headings(self),
             "lagging_replicas": lagging[:MAX_REPLICAS_SHOWN],
             "lagging_count": len(lagging),
-            "total_backlog": sum(lag.queue.messages or 0 for lag in lags),
+            "total_backlog": sum(lag.queue.message_count.known_part for lag in lags),
             "without_statistics": state.totals.without_statistics,
             "growing_count": sum(lag.trend == "growing" for lag in lags),
             "has_unknown_trends": state.totals.without_statistics or any(lag.growth is None for lag in lags),
@@ -194,6 +194,8 @@ def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> floa
 
     Falls back to the publish rate minus the ack rate if there are too few samples.
     """
+    if queue.messages is None:
+        return None
     baseline = None
     for sample in history or ():
         if baseline is not None and sample.at > now - TREND_WINDOW_S:
@@ -205,7 +207,7 @@ def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> floa
         return queue.publish_rate - queue.ack_rate
     # A sample is valid until the next one, so an older sample gives the depth at the start of the window.
     seconds = min(TREND_WINDOW_S, now - baseline.at)
-    return ((queue.messages or 0) - baseline.ready - baseline.unacked) / seconds
+    return (queue.messages - baseline.ready - baseline.unacked) / seconds
 
 
 def lagging_replicas(state: State) -> list[LaggingReplica]:

@@ -164,9 +164,7 @@ def _replicated_definitions(cluster: Cluster) -> Definitions:
 
 def _list_unsettled(cluster: Cluster) -> Contents:
     """Return the positions of the unsettled messages in each queue and delayed exchange."""
-    cut = take_consistent_cut(
-        cluster, cluster.current_snapshot().queues, cluster.content(), BackupScope(None)
-    )
+    cut = take_consistent_cut(cluster, cluster.snapshot().queues, cluster.content(), BackupScope(None))
     if names := [queue_name(*source.key[:2]) for source in cut.unavailable]:
         raise RequestRejected(_("These queues have no leader: %s.") % format_names(names))
     return {queue.source.key: queue for queue in cut.queues if queue.source.key[0] not in LOCAL_VHOSTS}
@@ -214,7 +212,7 @@ def _probe_target(queues: Iterable[Queue]) -> Queue | None:
     """Return the longest queue that has no length limit, because it takes the longest to become active."""
     unlimited = [queue for queue in queues if queue.max_length is None and queue.max_bytes is None]
     unlimited = [queue for queue in unlimited if not queue.mqtt_role]  # Only MQTT can publish to these.
-    return max(unlimited, key=lambda queue: queue.messages or 0, default=None)
+    return max(unlimited, key=lambda queue: queue.message_count.known_part, default=None)
 
 
 def _compare_promoted(copy: Cluster, copied: Contents, target: Queue | None) -> Iterator[str]:

@@ -48,6 +48,16 @@ class GetQueueAtLeader(QueueCommand[Row]):
     """Return a queue with its leader's current counts."""
 
 
+MAX_COUNTED_QUEUES: Final = 200
+
+
+@declare("count_queues", "read")
+class CountQueues(Command[list[Row]]):
+    """Return the queues among these Raft groups that the node leads, with their current counts."""
+
+    groups: Annotated[list[int], Meta(max_length=MAX_COUNTED_QUEUES)]
+
+
 @declare("queue_settings", "read")
 class GetQueueSettings(QueueCommand[EffectiveSettings]):
     """Return the policies that match a queue, and its effective settings."""
