@@ -1,33 +1,15 @@
-"""Predicts the effect of a policy change on the messages that queues currently hold."""
+"""Predicts the messages and queues that a change of policies removes, by comparing effective settings."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
 
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import PolicyMatcher
-from brokers.adapters.queue_behavior import behavior_of, strictest_behavior
+from brokers.adapters.queue_behavior import QueueBehavior, behavior_of, is_stricter, strictest_behavior
+from brokers.domain.counts import UNKNOWN, ZERO, Count
 from brokers.domain.types import Queue
-from brokers.embedded.engine.core.queue.settings import Overflow, QueueSettings
-
-
-@dataclass(frozen=True, slots=True)
-class PredictedLoss:
-    """The messages that a queue would lose immediately after a policy change."""
-
-    queue: Queue
-    dropped: int = 0
-    """The oldest messages that exceed the max length or size. An estimate for the size limit."""
-    expired: int = 0
-    """An upper bound on expired messages. Nonzero only if at least one would expire."""
-    unused_for: float | None = None
-    """For a queue without consumers, the idle seconds after which it would be deleted."""
-    dead_lettered: bool = False
-    """True if dropped and expired messages go to a dead-letter exchange."""
-
-    def __bool__(self) -> bool:
-        return bool(self.dropped or self.expired or self.unused_for is not None)
+from brokers.embedded.engine.core.queue.settings import Overflow
 
 
 def matching_queues(matcher: PolicyMatcher, policy: PolicyRow, queues: Iterable[Queue]) -> list[Queue]:
@@ -36,51 +18,76 @@ def matching_queues(matcher: PolicyMatcher, policy: PolicyRow, queues: Iterable[
 
 
 def predict_losses(
-    matcher: PolicyMatcher, queues: Iterable[Queue], before: Sequence[PolicyRow], after: Sequence[PolicyRow]
-) -> list[PredictedLoss]:
-    """Return the messages that ``queues`` could lose if the policies change from ``before`` to ``after``."""
-    losses = []
-    for queue in queues:
-        old = behavior_of(queue, matcher.definition(queue, before))
-        new = strictest_behavior(
-            [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
-        )
-        if loss := _predict_loss(queue, old.settings, new.settings):
-            losses.append(loss)
-    return losses
+    matcher: PolicyMatcher,
+    queue: Queue,
+    before: Sequence[PolicyRow],
+    after: Sequence[PolicyRow],
+    *,
+    has_fixed_ttl: bool = False,
+) -> dict[str, Count]:
+    """Return the number of messages that ``queue`` can lose through a change of policies, by policy key.
 
-
-def _predict_loss(queue: Queue, old: QueueSettings, new: QueueSettings) -> PredictedLoss:
-    expires = new.expires if new.expires != old.expires and not queue.consumers else None
-    return PredictedLoss(
-        queue,
-        max(0, _count_over_limit(queue, new) - _count_over_limit(queue, old)),
-        max(0, _count_expired(queue, new) - _count_expired(queue, old)),
-        None if expires is None else expires / 1000,
-        new.dead_letter_exchange is not None,
+    With ``has_fixed_ttl``, messages keep the TTL that they were enqueued with.
+    """
+    old = behavior_of(queue, matcher.definition(queue, before))
+    new = strictest_behavior(
+        [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
     )
+    losses = _compare_settings(queue, old, new, has_fixed_ttl)
+    return {key: count for key, count in losses if key == "expires" or not count.is_zero}
 
 
-def _count_over_limit(queue: Queue, limits: QueueSettings) -> int:
-    if limits.overflow is not Overflow.DROP_HEAD:
-        return 0  # New publishes are rejected, and existing messages stay.
-    ready, bytes = _count_removable(queue), queue.bytes or 0
-    max_messages = ready if limits.max_length is None else limits.max_length
-    size = limits.retention_bytes if limits.stream else limits.max_bytes
-    if size is not None and bytes > size:
-        max_messages = min(max_messages, ready * size // bytes)
-    return max(0, ready - max_messages)
+def can_lose_while_waiting(behavior: QueueBehavior) -> bool:
+    """Return whether a queue discards messages if its deliveries stop."""
+    drops_head = behavior.is_bounded and behavior.settings.overflow is Overflow.DROP_HEAD
+    return (drops_head or behavior.ttl is not None) and behavior.settings.dead_letter_exchange is None
 
 
-def _count_expired(queue: Queue, limits: QueueSettings) -> int:
-    max_age_ms = limits.retention if limits.stream else limits.ttl
-    return (
-        _count_removable(queue)
-        if max_age_ms is not None and 1000 * (queue.oldest_age or 0) >= max_age_ms
-        else 0
+def _compare_settings(
+    queue: Queue, before: QueueBehavior, after: QueueBehavior, has_fixed_ttl: bool
+) -> Iterator[tuple[str, Count]]:
+    old, new, backlog = before.settings, after.settings, queue.message_count
+    if backlog.is_known and not new.stream:  # RabbitMQ can confirm only the ready messages.
+        backlog = Count(backlog.known_part, queue.ready_count.accuracy)
+    drops_head = new.overflow is Overflow.DROP_HEAD
+    # RabbitMQ trims a classic queue to a new limit even with reject-publish.
+    if drops_head or queue.type == "classic":
+        starts_dropping = drops_head and old.overflow is not Overflow.DROP_HEAD
+        sizes = (old.retention_bytes, new.retention_bytes) if new.stream else (old.max_bytes, new.max_bytes)
+        for key, usage, old_limit, limit in (
+            ("max-length", backlog, old.max_length, new.max_length),
+            ("max-length-bytes", queue.byte_count, *sizes),
+        ):
+            if limit is not None and (starts_dropping or is_stricter(limit, old_limit)):
+                yield key, _count_excess(backlog, usage, limit)
+    if after.ttl is not None and is_stricter(after.ttl, before.ttl):
+        # Even if the backlog stays, its age shows whether the messages behind it will expire.
+        is_in_time = queue.oldest_age is not None and 1000 * queue.oldest_age < after.ttl
+        if new.stream or not (has_fixed_ttl and is_in_time):
+            yield "max-age" if new.stream else "message-ttl", backlog if after.ttl else UNKNOWN
+    if is_stricter(new.expires, old.expires):
+        yield "expires", backlog
+    has_same_route = (old.dead_letter_exchange, old.dead_letter_key) == (
+        new.dead_letter_exchange,
+        new.dead_letter_key,
     )
+    keeps_dead_letters = has_same_route and old.keeps_unroutable <= new.keeps_unroutable
+    if old.dead_letter_exchange is not None and not keeps_dead_letters:
+        yield "dead-letter-exchange", backlog
+    if old.dead_letter_exchange is None and is_stricter(new.delivery_limit, old.delivery_limit):
+        yield "delivery-limit", backlog
+    if queue.type == "quorum" and (
+        new.retention < old.retention or new.retention_bytes < old.retention_bytes
+    ):
+        yield "retention", UNKNOWN
+    if can_lose_while_waiting(after) and (
+        new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
+    ):
+        yield "delivery-paused" if new.gate.is_paused else "delivery-rate", UNKNOWN
 
 
-def _count_removable(queue: Queue) -> int:
-    """Return how many of a queue's messages a TTL or length limit could remove, or 0 if that is unknown."""
-    return (queue.messages if queue.type == "stream" else queue.ready) or 0
+def _count_excess(backlog: Count, usage: Count, limit: int) -> Count:
+    """Return the messages beyond ``limit``. Unacked messages count, because a consumer can return them."""
+    if usage.known_part > limit:
+        return Count.estimated(backlog.known_part - backlog.known_part * limit // usage.known_part)
+    return ZERO if limit and usage.is_known and backlog.accuracy == "exact" else UNKNOWN

@@ -89,3 +89,7 @@ def strictest_behavior(behaviors: Sequence[QueueBehavior]) -> QueueBehavior:
 def lowest_limit(limits: Iterable[int | None]) -> int | None:
     """Return the lowest of ``limits``, where None means unlimited."""
     return min((limit for limit in limits if limit is not None), default=None)
+
+
+def is_stricter(limit: float | None, before: float | None) -> bool:
+    return limit is not None and (before is None or limit < before)

@@ -10,7 +10,9 @@ from typing import Any, Final, Literal, get_args
 
 from brokers.domain.counts import UNKNOWN, Count
 
-HarmlessAction = Literal["read", "create", "change", "move", "republish", "reorder", "duplicate"]
+HarmlessAction = Literal[
+    "read", "pause", "resume", "create", "change", "move", "republish", "reorder", "duplicate"
+]
 Action = Literal[HarmlessAction, "alter", "delete", "drop", "interrupt", "restore"]
 ReplicatedKind = Literal[
     "message", "history", "queue", "exchange", "binding", "policy", "link", "vhost", "user", "permission", "session"
@@ -43,7 +45,7 @@ class Effect:
     kind: Kind
     vhost: str | None = None
     name: str | None = None
-    """The object, or the queue or exchange that holds the messages. None stands for any, as it does in ``vhost``."""
+    """The object, or the queue or exchange that holds the messages. None stands for any, as in ``vhost``."""
     count: Count = ONE
     cause: str = ""
     """The setting or condition behind a side effect. An effect with a cause is a risk that the user must accept."""
@@ -52,7 +54,7 @@ class Effect:
 
     @property
     def authority(self) -> Authority:
-        if self.count.is_zero or self.action == "read":
+        if self.count.is_zero or self.action in ("read", "pause", "resume"):
             return Authority.OPERATE
         if self.action == "alter" or (self.action, self.kind) == ("republish", "queue"):
             return Authority.PASSWORD
@@ -76,7 +78,9 @@ class Effect:
     def from_json(cls, stored: Mapping[str, Any]) -> Effect:
         count = UNKNOWN if stored["count"] is None else Count(stored["count"], stored["accuracy"])
         subject = stored["subject"]
-        return cls(stored["action"], stored["kind"], subject["vhost"], subject["name"], count, stored["cause"])
+        return cls(
+            stored["action"], stored["kind"], subject["vhost"], subject["name"], count, stored["cause"]
+        )
 
 
 UNDECLARED: Final = (Effect("delete", "cluster", count=UNKNOWN),)

@@ -20,8 +20,8 @@ from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKi
 from brokers.domain.definition_items import Item
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
-from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.operations.side_effects import import_risks
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
 from tests.bench.rabbitmq import RabbitCluster, Release
@@ -116,7 +116,7 @@ def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Clus
     assert not is_risk("set-policy", name="federate", priority=1)
     assert not is_risk("set-policy", **other, apply_to="all", priority=0)
     assert not is_risk("set-policy", **other, apply_to="queues", priority=2)
-    assert imported_federation_risks(cluster, [Item("policies", {**other, "vhost": vhost, "priority": 2})])
+    assert import_risks(cluster, [Item("policies", {**other, "vhost": vhost, "priority": 2})])
     assert is_risk("set-policy", **other, operator=True)
     assert not is_risk("set-policy", **other, operator=True, apply_to="queues")
     cluster.shovels().put(LinkKey("federation-upstream", vhost, "partner"), {"uri": "amqp://"})
@@ -125,7 +125,7 @@ def test_changing_the_policy_of_a_federated_exchange_is_a_risk_of_loss(row: Clus
     for component in ("federation-upstream", "federation-upstream-set", "operator_policy"):
         item = {"component": component, "name": "partner", "value": {"pattern": ".*"}}
         owner = vhost if component == "operator_policy" else "/"
-        assert imported_federation_risks(cluster, [Item("parameters", {**item, "vhost": owner})])
+        assert import_risks(cluster, [Item("parameters", {**item, "vhost": owner})])
     unrelated = uuid4().hex
     cluster.administration().set_vhost(unrelated)
     assert not is_risk("delete-vhost", vhost=unrelated)

@@ -20,6 +20,7 @@ from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.domain.definition_items import definitions_of
 from brokers.features.migration import links
 from brokers.features.migration.definitions import absent_items
+from brokers.framework.operations.risks import risks_of
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
 from tests.timeouts import until
@@ -119,7 +120,7 @@ def test_links_change_sides_and_return(
     def transfer(*, to_rabbitmq: bool) -> None:
         new, old = (cluster, embedded) if to_rabbitmq else (embedded, cluster)
         assert len(list(links.describe_link_problems(old, new, [live], to_rabbitmq=to_rabbitmq))) == 3
-        [risk] = links.link_risks(old, new, [live], to_rabbitmq=to_rabbitmq)
+        [risk] = risks_of(links.link_risks(old, new, [live], to_rabbitmq=to_rabbitmq))
         assert {key.name for key in definitions if key.name in risk.text} == {"copies", "partner"}
         with partner_traffic(port, partner, confirmed):
             next(links.transfer_links(old, new, [live], to_rabbitmq=to_rabbitmq))  # It is interrupted.

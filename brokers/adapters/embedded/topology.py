@@ -53,6 +53,9 @@ class EmbeddedTopology(ControlCalls, Topology):
     def effective_settings(self, queue: QueueKey) -> EffectiveSettings:
         return self._call(api.GetQueueSettings(**queue_params(queue)))
 
+    def has_fixed_ttl(self) -> bool:
+        return self._call(api.GetSnapshot(queues=False))["metadata"].get("format", 0) >= 18
+
     def route(
         self, vhost: str, exchange: str, routing_key: str, headers: Mapping[str, object] | None = None
     ) -> RoutingResult:

@@ -99,6 +99,10 @@ class Topology(ABC):
         policies, matcher = [*self.policies(), *extra], self.policy_matcher()
         return {queue.key: behavior_of(queue, matcher.definition(queue, policies)) for queue in queues}
 
+    def has_fixed_ttl(self) -> bool:
+        """Return whether queued messages keep their TTL when a policy changes it."""
+        return True
+
     def route_all(self, vhost: str, exchange: str, routing_keys: Iterable[str]) -> Iterator[RoutingResult]:
         """Yield the queues that a message would be routed to, for each of ``routing_keys``."""
         return (self.route(vhost, exchange, key) for key in routing_keys)

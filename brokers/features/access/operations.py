@@ -11,6 +11,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, count_messages, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
@@ -23,17 +25,20 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.bulk import unknown_count_warnings
-from brokers.framework.operations.federation_risks import vhost_deletion_risks
 from brokers.framework.operations.parameters import (
     Name,
     Names,
     NonNegativeInt,
     Parameters,
     Secret,
-    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
+from brokers.framework.operations.side_effects import (
+    disconnection_effects,
+    queue_deletions,
+    vhost_deletion_risks,
+)
 from brokers.text.formatting import size
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.text.translatable import gettext as _
@@ -144,7 +149,8 @@ class SetVHost(AccessOperation[SetVHostParameters]):
                     "roughly doubles the load. Disable tracing when you are done."
                 )
             )
-        return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params)
+        effects = [Effect("change" if before else "create", "vhost", params.vhost, params.vhost)]
+        return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> dict[str, Any]:
         administration, name = cluster.administration(), params.vhost
@@ -178,22 +184,16 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         return text % str(result["vhost"])
 
 
-class DeleteVHostParameters(TransferParameters, VHostParameters):
-    pass
-
-
-class DeleteVHost(AccessOperation[DeleteVHostParameters]):
+class DeleteVHost(AccessOperation[VHostParameters]):
     """Deletes a virtual host and everything in it."""
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
     success_message = gettext_noop("Deleted virtual host %(vhost)s.")
-    parameter_model = DeleteVHostParameters
+    parameter_model = VHostParameters
     target_template = "{vhost}"
 
-    def plan(
-        self, row: models.Cluster, cluster: Cluster, params: DeleteVHostParameters
-    ) -> Plan[DeleteVHostParameters]:
+    def plan(self, row: models.Cluster, cluster: Cluster, params: VHostParameters) -> Plan[VHostParameters]:
         name = params.vhost
         vhost = find_vhost(cluster, name)
         if vhost is None:
@@ -227,14 +227,19 @@ class DeleteVHost(AccessOperation[DeleteVHostParameters]):
             *unknown_count_warnings(queues),
         )
         basis = {"queues": sorted([queue.name, queue.group] for queue in queues)}
-        return Plan(lines, warnings, basis, params, risks=vhost_deletion_risks(cluster, name))
+        effects = [
+            Effect("delete", "vhost", name, name),
+            *queue_deletions(queues),
+            *vhost_deletion_risks(cluster, name),
+        ]
+        return Plan(lines, warnings, basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: DeleteVHostParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_vhost(params.vhost)
         return {"vhost": params.vhost}
 
     def verify_result(
-        self, cluster: Cluster, params: DeleteVHostParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 
@@ -252,6 +257,12 @@ def require_user(cluster: Cluster, name: str) -> User:
     if user is None:
         raise NotFound(_("User %s does not exist.") % name)
     return user
+
+
+def _disconnection(cluster: Cluster, user: User) -> Iterator[Effect]:
+    yield Effect("interrupt", "connection", count=Count.estimated(user.connections))
+    vhosts = {connection.vhost for connection in open_connections(cluster, user.name)}
+    yield from disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost in vhosts)
 
 
 class UserParameters(Parameters):
@@ -297,6 +308,7 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
             tuple(_plan_warnings(before, params)),
             {"tags": None if before is None else list(before.tags)},
             params,
+            effects=[Effect("change" if before else "create", "user", name=params.user)],
         )
 
     def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> dict[str, Any]:
@@ -405,7 +417,8 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
             max_connections := after.get("max-connections")
         ) is not None and user.connections > max_connections:
             warnings.append(_("The user has more connections than the limit allows. They stay open."))
-        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params)
+        effects = [Effect("change", "user", name=params.user)]
+        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> dict[str, Any]:
         name, limits = params.user, params.changes()
@@ -447,7 +460,13 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
             if any(ADMINISTRATOR in user.tags for user in others)
             else (_("No other user of the broker is an administrator."),)
         )
-        return Plan(lines, warnings, {"user": broker_user.name, "tags": list(broker_user.tags)}, params)
+        return Plan(
+            lines,
+            warnings,
+            {"user": broker_user.name, "tags": list(broker_user.tags)},
+            params,
+            effects=[Effect("delete", "user", name=params.user), *_disconnection(cluster, broker_user)],
+        )
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_user(params.user)
@@ -497,7 +516,8 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
             ADMINISTRATOR in other.tags and other.has_password for other in others
         )
         warnings = (_("No other user of the broker is an administrator."),) if is_last_administrator else ()
-        return Plan(lines, warnings, {"user": user.name}, params)
+        effects = [Effect("change", "user", name=params.user), *_disconnection(cluster, user)]
+        return Plan(lines, warnings, {"user": user.name}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         before, connections = require_user(cluster, params.user), _connection_ids(cluster, params.user)
@@ -536,7 +556,7 @@ class CloseUserConnections(AccessOperation[UserParameters]):
             _("Unacked messages will be requeued and redelivered."),
         )
         warnings = (_("Most clients reconnect immediately. Disable the user to prevent this."),)
-        return Plan(lines, warnings, {"user": user.name}, params)
+        return Plan(lines, warnings, {"user": user.name}, params, effects=list(_disconnection(cluster, user)))
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         connections = _connection_ids(cluster, params.user)
@@ -690,7 +710,8 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
                 % {"configure": before.configure, "write": before.write, "read": before.read}
             )
         basis = {"before": _patterns(before, PERMISSION_PATTERNS)}
-        return Plan(tuple(lines), (), basis, params)
+        effects = [Effect("change", "permission", params.vhost, params.user)]
+        return Plan(tuple(lines), (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().set_permission(PermissionRow(**params.public_values()))
@@ -718,11 +739,18 @@ class ClearPermission(AccessOperation[PermissionParameters]):
         permissions = cluster.administration().permissions(user=params.user, vhost=params.vhost)
         if not permissions:
             raise NotFound(_("%(user)s has no permissions in %(vhost)s.") % dict(params))
+        effects = [
+            Effect("delete", "permission", params.vhost, params.user),
+            *disconnection_effects(
+                queue for queue in cluster.snapshot().queues if queue.vhost == params.vhost
+            ),
+        ]
         return Plan(
             (_("%(user)s will no longer be able to connect to virtual host %(vhost)s.") % dict(params),),
             (_("Clients that connect to this virtual host as this user will be refused."),),
             {"before": _patterns(permissions[0], PERMISSION_PATTERNS)},
             params,
+            effects=effects,
         )
 
     def run(self, cluster: Cluster, params: PermissionParameters, report: Report) -> dict[str, Any]:
@@ -758,7 +786,8 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
             _("Routing keys allowed for binding: %s.") % _describe_pattern(params.read),
         )
         basis = {"before": _patterns(before, TOPIC_PATTERNS)}
-        return Plan(lines, (), basis, params)
+        effects = [Effect("change", "permission", params.vhost, params.user)]
+        return Plan(lines, (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().set_topic_permission(TopicPermissionRow(**params.public_values()))
@@ -792,7 +821,8 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
             _("%(user)s will be able to use any routing key on exchange %(exchange)s in %(vhost)s.")
             % dict(params),
         )
-        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params)
+        effects = [Effect("delete", "permission", params.vhost, params.user)]
+        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: TopicPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().clear_topic_permission(params.user, params.vhost, params.exchange)

@@ -134,5 +134,5 @@ def _recording_failure(kind: OperationType, cluster: Cluster, values: dict[str, 
         operation = Operation(
             kind=kind.name, cluster=cluster, target=kind.target(params), params=params.as_json()
         )
-        operation.plan = Plan((), params=params).as_json()
+        operation.plan = Plan(params=params, effects=()).as_json()
         runner.fail(operation, str(error))

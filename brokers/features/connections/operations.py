@@ -13,8 +13,10 @@ from brokers.adapters.interfaces.clients import Client, Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.statistics import total
+from brokers.domain.effects import Effect
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, Report
 from brokers.framework.operations.parameters import Internal, Name, Parameters
+from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.text.translatable import format_plural, gettext_lazy
 from brokers.text.translatable import gettext as _
 
@@ -53,7 +55,6 @@ class CloseConnection(OperationType[CloseConnectionParameters]):
     access = WRITES_CLUSTER
     parameter_model = CloseConnectionParameters
     target_template = "{connection}"
-    irreversible = True
     required_capability = "close_connection"
     verify_timeout_s = CLOSE_TIMEOUT_S
 
@@ -65,11 +66,17 @@ class CloseConnection(OperationType[CloseConnectionParameters]):
         resolved = params.replace(
             name=connection.name, peer=connection.peer, user=connection.user, node=connection.node
         )
+        queues = [queue for queue in cluster.status().queues if queue.vhost == connection.vhost]
+        effects = [
+            Effect("interrupt", "connection", connection.vhost, params.connection),
+            *disconnection_effects(queues, connection.node),
+        ]
         return Plan(
             tuple(_plan_lines(client)),
             tuple(_plan_warnings(client)),
             {"connection": params.connection},
             resolved,
+            effects=effects,
         )
 
     def run(self, cluster: Cluster, params: CloseConnectionParameters, report: Report) -> dict[str, Any]:

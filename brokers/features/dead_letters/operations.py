@@ -26,6 +26,8 @@ from brokers.adapters.interfaces.dead_letters import (
     edited_properties,
 )
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MessageSummary
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.framework.operations.base import (
     READS_QUEUES,
@@ -59,9 +61,8 @@ from brokers.framework.operations.parameters import (
     NonNegativeInt,
     Positions,
     QueueParameters,
-    RiskType,
 )
-from brokers.framework.operations.risks import is_accepted, risks_of_alterations
+from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.routing_access import has_routing_headers
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
@@ -133,9 +134,6 @@ class SelectionParameters(QueueParameters):
 
 
 class RedriveParameters(SelectionParameters, DestinationParameters):
-    accept_risks: list[RiskType] = Field(
-        default=[], description="Types of risk to accept in order to proceed."
-    )
     stop_after: NonNegativeInt | None = Field(
         default=10,
         description="Max messages that may be dead-lettered again. Null: no limit.",
@@ -170,10 +168,6 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
     title = gettext_lazy("Redrive")
     access = WRITES_QUEUES
     parameter_model = RedriveParameters
-
-    def is_destructive(self, params: RedriveParameters) -> bool:
-        """Treat redriving a whole queue as irreversible, because consumers will receive every message."""
-        return params.is_whole_queue
 
     def extra_access(self, row: models.Cluster, params: RedriveParameters) -> Iterator[Access]:
         vhost = params.vhost
@@ -248,9 +242,21 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
                 _("No stop limit is set. Messages that are dead-lettered again will return to this queue.")
             )
         warnings += sample.warnings(cluster)
-        risks = risks_of_alterations(sample.summary.alterations)
+        effects = [
+            Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
+            *sample.alteration_risks(cluster, params),
+        ]
+        if params.is_whole_queue:
+            effects.append(Effect("republish", "queue", *queue.key))
+        if params.edit:
+            effects.append(Effect("alter", "message", *queue.key))
         return Plan(
-            tuple(lines), tuple(warnings), {"until": resolved.until}, resolved, risks=risks, filters=filters
+            tuple(lines),
+            tuple(warnings),
+            {"until": resolved.until},
+            resolved,
+            effects=effects,
+            filters=filters,
         )
 
     def transfers(
@@ -286,7 +292,7 @@ class Redrive(QueueOperation[RedriveParameters], MessageTransfer[RedriveParamete
             params.routing_key,
             params.queue,
             allowed,
-            allows_alteration=is_accepted("alteration", params),
+            allows_alteration=allows_alteration(params),
         )
         counts = RedriveCounts(
             job.cursor, message_selection(params).until if params.watch is None else params.watch
@@ -831,17 +837,15 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
 
     name: ClassVar[str] = "discard"
     title = gettext_lazy("Discard")
-    changes_replicated_data = True
     access = WRITES_QUEUES
     parameter_model = SelectionParameters
-    irreversible = True
-    deletes_messages = True
     can_be_partial = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: SelectionParameters
     ) -> Plan[SelectionParameters]:
         resolved, _origin_queues, filters = resolve_selection(row, params, cluster.dead_letters())
+        effects = [Effect("delete", "message", params.vhost, params.name, Count.estimated(resolved.count))]
         return Plan(
             (
                 _("%(messages)s in %(queue)s will be discarded.")
@@ -855,6 +859,7 @@ class Discard(QueueOperation[SelectionParameters], BackgroundOperation[Selection
             {"until": resolved.until},
             resolved,
             filters=filters,
+            effects=effects,
         )
 
     def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:

@@ -296,7 +296,6 @@ class DeadLetterOperationView(QueueOperationView):
 class DiscardView(DeadLetterOperationView):
     kind = Discard()
     title = gettext_lazy("Discard from %s")
-    confirmation_kwarg = "name"
 
 
 class ExportView(DeadLetterOperationView):

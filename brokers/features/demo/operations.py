@@ -16,6 +16,8 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.backup_storage.store import Store
+from brokers.domain.counts import UNKNOWN
+from brokers.domain.effects import Effect
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.domain.types import Capability, DeliveryGate
 from brokers.features.access.operations import find_vhost
@@ -58,7 +60,6 @@ STANDBY_DURATION_S: Final = 20
 class DemoOperation(OperationType[ClusterParameters]):
     """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
 
-    changes_replicated_data = True
     parameter_model = ClusterParameters
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
@@ -91,7 +92,8 @@ class StartDemo(DemoOperation):
         warning = _(
             "The demo's queues raise real alerts. Any notification routes that you have set up apply to them."
         )
-        return Plan(lines, (warning,), params=params.replace(cluster=row.slug))
+        effects = [Effect("create", "queue", shop.VHOST, name) for name in shop.QUEUES]
+        return Plan(lines, (warning,), params=params.replace(cluster=row.slug), effects=effects)
 
     def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
         _check_vhost_is_unused(cluster)
@@ -147,7 +149,6 @@ class StopDemo(DemoOperation):
 
     name: ClassVar[str] = "stop-demo"
     title = gettext_lazy("Stop demo")
-    irreversible = True
     success_message = gettext_noop("Stopped the demo and removed its data.")
 
     def plan(
@@ -171,11 +172,17 @@ class StopDemo(DemoOperation):
         if demo.backup is not None:
             lines.append(_("Deletes the backup %(name)s.") % {"name": demo.backup_name})
         lines.append(_("Keeps the audit log and the history of operations, events, alerts and metrics."))
+        effects = [
+            Effect("delete", "vhost", shop.VHOST, shop.VHOST),
+            Effect("delete", "message", shop.VHOST, count=UNKNOWN),
+            Effect("delete", "backup", name=demo.backup_name),
+        ]
         return Plan(
             tuple(lines),
             tuple(warnings),
             {"foreign_queues": foreign_queues},
             params.replace(cluster=row.slug),
+            effects=effects,
         )
 
     def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
@@ -197,7 +204,6 @@ class DeployBadRelease(OperationType[ClusterParameters]):
 
     name: ClassVar[str] = "break-demo"
     title = gettext_lazy("Deploy bad release")
-    changes_replicated_data = True
     parameter_model = ClusterParameters
     access = WRITES_CLUSTER
     required_capability: ClassVar[Capability | None] = "demo"
@@ -222,7 +228,8 @@ class DeployBadRelease(OperationType[ClusterParameters]):
                 "The circuit breaker opens within seconds and raises an alert. It closes when its probes succeed."
             ),
         )
-        return Plan(lines, params=params.replace(cluster=row.slug))
+        effects = [Effect("move", "message", shop.VHOST, count=UNKNOWN)]
+        return Plan(lines, params=params.replace(cluster=row.slug), effects=effects)
 
     def run(self, cluster: Cluster, params: ClusterParameters, report: Report) -> dict[str, Any]:
         trips = _shipping_gate(cluster).breaker_trips
@@ -267,7 +274,8 @@ class LosePrimary(DemoOperation, BackgroundOperation[ClusterParameters]):
             ),
             _("This cluster is not stopped or fenced, and keeps serving its clients."),
         )
-        return Plan(lines, params=params.replace(cluster=row.slug))
+        effects = [Effect("republish", "message", count=UNKNOWN)]
+        return Plan(lines, params=params.replace(cluster=row.slug), effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[ClusterParameters]) -> Generator[Step, None, dict[str, Any]]:
         _check_has_no_standby(cluster)

@@ -14,6 +14,8 @@ import msgspec
 from brokers import models
 from brokers.adapters import VERSION
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.features.drills import stages
 from brokers.features.drills.evidence import DrillParameters
@@ -28,6 +30,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import queues_led_by
+from brokers.framework.operations.side_effects import node_loss_effects
 from brokers.text.formatting import duration, millis
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy
@@ -43,7 +46,6 @@ class Drill(BackgroundOperation[DrillParameters]):
 
     name: ClassVar[str] = "drill"
     title = gettext_lazy("Drill")
-    changes_replicated_data = True
     access = WRITES_CLUSTER
     parameter_model = DrillParameters
     unit: ClassVar[str] = ""
@@ -51,10 +53,6 @@ class Drill(BackgroundOperation[DrillParameters]):
 
     def target(self, params: DrillParameters) -> str:
         return params.drill_target.title
-
-    def is_destructive(self, params: DrillParameters) -> bool:
-        """Every fault except a leadership transfer kills or pauses processes."""
-        return params.fault != "transfer"
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: DrillParameters) -> Plan[DrillParameters]:
         target = params.drill_target
@@ -69,7 +67,13 @@ class Drill(BackgroundOperation[DrillParameters]):
             lines.append(_("Objective: %s.") % objective.describe())
         resolved = params.replace(nodes=nodes, node=", ".join(nodes))
         warnings, basis = stages.plan_warnings(snapshot, target), stages.plan_basis(snapshot, target)
-        return Plan(tuple(lines), tuple(warnings), basis, resolved)
+        effects = [Effect("create", "message", count=UNKNOWN), Effect("move", "leader", count=UNKNOWN)]
+        if params.fault != "transfer":
+            effects += [
+                Effect("interrupt", "node", count=Count.estimated(len(nodes))),
+                *node_loss_effects(snapshot.queues, *nodes),
+            ]
+        return Plan(tuple(lines), tuple(warnings), basis, resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[DrillParameters]) -> Generator[Step, None, dict[str, Any]]:
         target, nodes = job.params.drill_target, job.params.nodes

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, ClassVar, Final, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, unquote, urlsplit
 
 from pydantic import Field, field_validator
 
@@ -21,7 +21,8 @@ from brokers.adapters.interfaces.shovels import (
     invalid_uri_reason,
     without_credentials,
 )
-from brokers.adapters.statistics import total
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.health import Health
 from brokers.domain.types import Capability
 from brokers.framework.operations.base import (
@@ -34,17 +35,15 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names, unsupported_reason
-from brokers.framework.operations.federation_risks import federation_risks
 from brokers.framework.operations.parameters import (
     Internal,
     JsonObject,
     LongSecret,
     Name,
-    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, format_value, verify_deleted
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.side_effects import displacement_risks, federation_risks, forwarding_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -54,7 +53,7 @@ from brokers.text.translatable import gettext_lazy, gettext_noop
 _URI_HELP: Final = "AMQP URIs with credentials, separated by spaces. Default: unchanged."
 
 
-class LinkParameters(TransferParameters, VHostParameters):
+class LinkParameters(VHostParameters):
     name: Name = Field(title=gettext_noop("Name"), description="Name of the shovel or upstream.")
     component: Component = Field(default="shovel", description="Type of the definition.")
 
@@ -120,7 +119,6 @@ AnyLink = TypeVar("AnyLink", bound=LinkParameters)
 
 
 class LinkOperation(OperationType[AnyLink]):
-    changes_replicated_data = True
     # A link can have its ends in any virtual host, so a role that is limited to some queues is not enough.
     access = WRITES_CLUSTER
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -136,14 +134,26 @@ def _has_own_queue(params: LinkParameters, stored: Mapping[str, Any]) -> bool:
     return stored.get("resource-cleanup-mode") != "never"
 
 
-def _restart_risks(cluster: Cluster, params: LinkParameters) -> Iterator[Risk]:
+def _restart_risks(cluster: Cluster, params: LinkParameters) -> Iterator[Effect]:
     shovels = cluster.shovels()
     if not shovels.keeps_state and (stored := shovels.find(params.key)) and _has_own_queue(params, stored):
         text = _(
             "If %s reads an exchange, RabbitMQ deletes its queue at the source when it restarts, including the "
             "waiting and unacked messages. Stop the publishers, and wait until that queue is empty."
         )
-        yield Risk("loss", text % params.name)
+        yield side_effect("drop", "link-restart", text % params.name)
+
+
+def _forwarding_effects(cluster: Cluster, value: Mapping[str, Any]) -> Iterator[Effect]:
+    """Yield the effects of a running link. Only a destination in this cluster can be checked."""
+    yield Effect("move", "message", name=value.get("src-queue"), count=UNKNOWN)
+    uris = value.get("dest-uri", [])
+    for uri in map(urlsplit, [uris] if isinstance(uris, str) else uris):
+        vhost = unquote(uri.path[1:]) or "/"
+        if not uri.netloc and "dest-queue" in value:
+            yield from displacement_risks(cluster, vhost, [value["dest-queue"]])
+        elif not uri.netloc and value.get("dest-exchange"):
+            yield from forwarding_risks(cluster, vhost, value["dest-exchange"])
 
 
 def _interruption_warnings(
@@ -175,7 +185,6 @@ class SetShovel(LinkOperation[SetLinkParameters]):
     required_capability: ClassVar[Capability | None] = "shovel"
     # A link has the console's rights, uses stored credentials, and sends unmasked messages to any host.
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,), administers=(CLUSTER,))
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: SetLinkParameters
@@ -201,11 +210,21 @@ class SetShovel(LinkOperation[SetLinkParameters]):
             (stored or {}).get("ack-mode"),
         ):
             warnings.append(_("Messages in flight can be lost, because ack-mode is %s.") % ack_mode)
-        return Plan(tuple(lines), tuple(warnings), {"is_new": stored is None, "settings": settings}, params)
+        effects = [
+            Effect("change" if stored else "create", "link", params.vhost, params.name),
+            *_forwarding_effects(cluster, value),
+        ]
+        return Plan(
+            tuple(lines),
+            tuple(warnings),
+            {"is_new": stored is None, "settings": settings},
+            params,
+            effects=effects,
+        )
 
-    def assess_risks(
+    def side_effects(
         self, row: models.Cluster, cluster: Cluster, params: SetLinkParameters
-    ) -> Iterable[Risk]:
+    ) -> Iterable[Effect]:
         return (*_restart_risks(cluster, params), *federation_risks(cluster, parameters=[params.key]))
 
     def run(self, cluster: Cluster, params: SetLinkParameters, report: Report) -> dict[str, Any]:
@@ -243,8 +262,21 @@ class ExistingLinkOperation(LinkOperation[LinkParameters]):
     stops_link: ClassVar[bool] = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Plan[LinkParameters]:
-        warnings = tuple(self.warnings(cluster, params, _require_definition(cluster, params)))
-        return Plan((_(self.plan_line) % params.name,), warnings, params=params)
+        stored = _require_definition(cluster, params)
+        warnings, effects = (
+            tuple(self.warnings(cluster, params, stored)),
+            tuple(self.effects(cluster, params, stored)),
+        )
+        return Plan((_(self.plan_line) % params.name,), warnings, params=params, effects=effects)
+
+    def effects(
+        self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]
+    ) -> Iterator[Effect]:
+        yield Effect("pause" if self.stops_link else "resume", "link", params.vhost, params.name)
+        if not self.stops_link:
+            yield from _forwarding_effects(cluster, stored)
+        elif stored.get("ack-mode", "on-confirm") != "on-confirm":
+            yield Effect("drop", "message", count=UNKNOWN)
 
     def warnings(self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]) -> Iterable[str]:
         if self.stops_link:
@@ -277,6 +309,11 @@ class CheckLink(ExistingLinkOperation):
         cluster.shovels().test_connection(params.key, _require_definition(cluster, params))
         return {"name": params.name}
 
+    def effects(
+        self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]
+    ) -> Iterator[Effect]:
+        yield Effect("read", "link", params.vhost, params.name)
+
 
 class PauseLink(ExistingLinkOperation):
     """Stops a shovel, or all links of a federation upstream, and keeps the definition."""
@@ -287,7 +324,7 @@ class PauseLink(ExistingLinkOperation):
     success_message = gettext_noop("Paused %(name)s.")
     required_capability: ClassVar[Capability | None] = "pause_link"
 
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Risk]:
+    def side_effects(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Effect]:
         return federation_risks(cluster, parameters=[params.key])
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
@@ -320,7 +357,7 @@ class RestartLink(ExistingLinkOperation):
     plan_line = gettext_noop("%s will close its connections and connect again.")
     success_message = gettext_noop("Requested a restart of %(name)s.")
 
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Risk]:
+    def side_effects(self, row: models.Cluster, cluster: Cluster, params: LinkParameters) -> Iterable[Effect]:
         return _restart_risks(cluster, params)
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
@@ -335,15 +372,9 @@ class DeleteLink(ExistingLinkOperation):
     title = gettext_lazy("Delete link")
     plan_line = gettext_noop("%s will stop, and its definition and credentials will be deleted.")
     success_message = gettext_noop("Deleted %(name)s.")
-    irreversible = True
 
     def warnings(self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]) -> Iterable[str]:
         yield from _interruption_warnings(params, {**stored, "src-delete-after": "never"}, keeps_state=False)
-        links = [
-            link
-            for link in (cluster.health() or Health()).links
-            if (link.component, link.vhost, link.name) == params.key and link.source.kind == "exchange"
-        ]
         if params.component != "shovel":
             yield _(
                 "Messages that wait on the upstream for a federated exchange will never be delivered here."
@@ -353,8 +384,21 @@ class DeleteLink(ExistingLinkOperation):
                 row.name for row in policies if row.definition.get("federation-upstream") == params.name
             ]:
                 yield _("These policies still refer to the upstream: %s.") % format_names(names)
-        if (backlog := total(link.backlog for link in links)) != 0:
-            yield _("Backlog that will be lost: %s.") % plurals.messages(backlog)
+
+    def effects(
+        self, cluster: Cluster, params: LinkParameters, stored: Mapping[str, Any]
+    ) -> Iterator[Effect]:
+        yield Effect("delete", "link", params.vhost, params.name)
+        links = [
+            link
+            for link in (cluster.health() or Health()).links
+            if (link.component, link.vhost, link.name) == params.key and link.source.kind == "exchange"
+        ]
+        if (backlog := Count.total(Count.estimated(link.backlog) for link in links)).may_be_positive:
+            amount = plurals.messages(backlog.known_part) if backlog.is_known else _("unknown")
+            yield side_effect(
+                "drop", "link-backlog", _("Backlog that will be lost: %s.") % amount, count=backlog
+            )
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> dict[str, Any]:
         cluster.shovels().delete(params.key)

@@ -133,4 +133,3 @@ class RestartLinkView(LinkView):
 
 class DeleteLinkView(LinkView):
     kind = operations.DeleteLink()
-    confirmation_kwarg = "name"

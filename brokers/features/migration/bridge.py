@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import inf
 from typing import Any, Final
@@ -142,7 +142,9 @@ class VHostBridge:
                 if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
                     delete_stand_in(cluster, queue, if_empty=True)
 
-    def poll(self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, accepts_loss: bool) -> None:
+    def poll(
+        self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, may_overflow: Callable[[Queue], bool]
+    ) -> None:
         """Update the definitions, the shovels and the progress. ``queues`` are those of each whole cluster."""
         views = {side: VHostView(self.clusters[side], self.vhost, queues[side]) for side in OPPOSITE}
         started = {name for link in self.links.values() for name in link.started()}
@@ -154,7 +156,7 @@ class VHostBridge:
             if side := route.source:
                 source, target = route.queues[side], route.queues[OPPOSITE[side]]
                 behavior = views[OPPOSITE[side]].behaviors[target.name]
-                if not (accepts_loss or route.is_stream):
+                if not (may_overflow(target) or route.is_stream):
                     route.max_messages = free_capacity(source, target, behavior)
                 # A shovel also keeps an idle copy from expiring.
                 is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None

@@ -28,13 +28,13 @@ from brokers.adapters.link_definitions import (
     parse_link,
 )
 from brokers.domain.definition_items import Item, items_of
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound
 from brokers.domain.health import Health, Link
 from brokers.features.migration.definitions import returning_items
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
-from brokers.framework.operations.federation_risks import federation_risks, imported_federation_risks
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.side_effects import federation_risks, import_risks
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -316,13 +316,13 @@ class _LinkTransfer:
 
 def link_risks(
     source: Cluster, target: Cluster, vhosts: Sequence[str], *, to_rabbitmq: bool
-) -> Iterator[Risk]:
+) -> Iterator[Effect]:
     """Yield a risk of loss if moving the links of ``vhosts`` could stop any link before it has caught up."""
     old, new = _Side(source, not to_rabbitmq), _Side(target, to_rabbitmq)
     items = _read_links(source, vhosts)
     yield from federation_risks(target if to_rabbitmq else source, parameters=list(items))
     if to_rabbitmq:
-        yield from imported_federation_risks(target, returning_items(source, target.content(), vhosts))
+        yield from import_risks(target, returning_items(source, target.content(), vhosts))
     if names := [
         key.name
         for key, item in items.items()
@@ -330,10 +330,11 @@ def link_risks(
     ]:
         text = _(
             "The backlog of these links is deleted when they stop, and it cannot be counted: %s. Check at "
-            "their source that they keep up, or stop its publishers. If you accept this risk, the migration also "
-            "moves messages into queues that have reached their length limit."
+            "their source that they keep up, or stop its publishers."
         )
-        yield Risk("loss", text % format_names(names))
+        yield from (
+            side_effect("drop", "link-backlog", text % format_names(names), (None, name)) for name in names
+        )
 
 
 def describe_link_problems(

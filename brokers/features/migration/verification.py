@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.definition_items import format_items
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.health import Health
 from brokers.features.migration.bridge import count_delayed_messages
 from brokers.features.migration.definitions import CONSOLE_PREFIXES, missing_definitions, warn_of_conflicts
@@ -52,8 +53,8 @@ def describe_differences(
     yield from warn_of_static_shovels(rabbitmq.health() or Health())
 
 
-def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: MigrationState) -> Iterator[str]:
-    """Yield a sentence for each stream on RabbitMQ without evidence that its copy is complete.
+def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: MigrationState) -> Iterator[Effect]:
+    """Yield a risk for each stream on RabbitMQ without evidence that its copy is complete.
 
     Counts are no such evidence, because applications publish to the copy and retention shortens both sides.
     """
@@ -69,11 +70,16 @@ def describe_stream_risks(rabbitmq: Cluster, embedded: Cluster, state: Migration
                 "The stream %(queue)s may have messages on RabbitMQ that were not copied. Stop its publishers "
                 "there, and migrate the virtual host %(vhost)s again (--vhost)."
             )
-            yield text % {"queue": queue_name(*stream.key), "vhost": stream.vhost}
+            yield side_effect(
+                "drop",
+                "uncopied",
+                text % {"queue": queue_name(*stream.key), "vhost": stream.vhost},
+                stream.key,
+            )
         elif copy.is_short:
             text = _(
                 "After the migration, the copy of the stream %s had fewer messages than the stream. Stored "
                 "consumer offsets or retention can explain that. Compressed batches are not copied: read them "
                 "with a stream client."
             )
-            yield text % queue_name(*stream.key)
+            yield side_effect("drop", "short-copy", text % queue_name(*stream.key), stream.key)

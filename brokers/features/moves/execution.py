@@ -32,6 +32,7 @@ from brokers.framework.operations.conservation import (
     Transfer,
     baseline_of,
     compare_destination_depth,
+    overflow_risks,
     preflight,
     reconcile,
     record_consumer_presence,
@@ -301,11 +302,13 @@ class MoveRun:
     ) -> bool:
         """Start the missing shovels of the sources that have messages. Return whether any was started."""
         deadline, has_started = time.monotonic() + START_TIMEOUT_S, False
-        accepts_loss = is_accepted("loss", self._params)
         for source in sources:
             shovel, transfer = self._shovels[source.name], transfers[source.name]
             # Publishers can fill the destination between two polls, so the shovel must stop on its own when full.
-            capacity = None if accepts_loss else free_capacity(transfer)
+            risks = overflow_risks(replace(transfer, messages=None))
+            capacity = (
+                None if any(is_accepted(risk, self._params) for risk in risks) else free_capacity(transfer)
+            )
             limit = transfer.behavior.settings.max_length
             if shovel.name in started:
                 if capacity is not None and (capacity <= 0 or limit != self._limits.get(source.name, limit)):

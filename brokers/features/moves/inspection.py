@@ -17,12 +17,12 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import QueueBehavior
 from brokers.adapters.republishing import ClientPublisher, properties_of
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.features.moves.planning import clients_reaching
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.parameters import Internal, TransferParameters
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.parameters import Internal, Parameters
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -79,7 +79,7 @@ class InspectionResult:
         return frozenset(self.priorities)
 
 
-class InspectedParameters(TransferParameters):
+class InspectedParameters(Parameters):
     """The parameters of an operation that reads a queue's messages in advance to check that moving them is safe."""
 
     contents: Internal[dict[str, InspectionResult]] = Field(
@@ -191,7 +191,7 @@ def alteration_risks(
     queues: Iterable[Queue],
     contents: Mapping[str, InspectionResult],
     publishers: Sequence[Endpoint],
-) -> Iterator[Risk]:
+) -> Iterator[Effect]:
     """Yield a warning for each queue whose messages could lose properties when moved over AMQP 0-9-1.
 
     ``publishers`` is the result of ``Shovels.lossy_publishers``.
@@ -203,13 +203,15 @@ def alteration_risks(
                 "%(queue)s: it holds AMQP 1.0 messages, which lose properties in a transfer over AMQP 0-9-1. "
                 "Let consumers empty the queue first."
             )
-            yield Risk("alteration", text % values)
+            yield side_effect("alter", "amqp-0-9-1", text % values, queue.key)
         elif clients := clients_reaching(queue, publishers, cluster.topology()):
             text = _(
                 "%(queue)s: messages from %(clients)s can lose properties in a transfer over AMQP 0-9-1. "
                 "Stop these publishers and let consumers empty the queue first."
             )
-            yield Risk("alteration", text % {**values, "clients": format_names(clients)})
+            yield side_effect(
+                "alter", "amqp-0-9-1", text % {**values, "clients": format_names(clients)}, queue.key
+            )
 
 
 def describe_inspection(cluster: Cluster, contents: Mapping[str, InspectionResult]) -> Iterator[str]:

@@ -13,6 +13,8 @@ from brokers.adapters.control.mqtt import REPLICATED_QUEUES, RETAINED_QUEUE, top
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
 from brokers.adapters.statistics import total
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import WRITES_QUEUES, OperationType, Plan, PreconditionFailed, Report
@@ -42,8 +44,6 @@ class DeleteSession(OperationType[DeleteSessionParameters]):
     access = WRITES_QUEUES
     parameter_model = DeleteSessionParameters
     required_capability = "mqtt"
-    changes_replicated_data = True
-    irreversible = True
     success_message = gettext_noop("Deleted the MQTT session of %(client_id)s.")
 
     def target(self, params: DeleteSessionParameters) -> str:
@@ -70,7 +70,16 @@ class DeleteSession(OperationType[DeleteSessionParameters]):
         if session.has_will:
             warnings.append(_("The client's will message will be published."))
         basis = {"session": session.id, "has_will": session.has_will}
-        return Plan((line,), tuple(warnings), basis, params.replace(session=session.id))
+        effects = [
+            Effect("delete", "session", params.vhost, params.client_id),
+            Effect(
+                "delete",
+                "message",
+                params.vhost,
+                count=Count.estimated(session.queued) + Count.estimated(session.unacked),
+            ),
+        ]
+        return Plan((line,), tuple(warnings), basis, params.replace(session=session.id), effects=effects)
 
     def run(self, cluster: Cluster, params: DeleteSessionParameters, report: Report) -> dict[str, Any]:
         cluster.mqtt().delete_session(params.vhost, params.session)
@@ -109,8 +118,6 @@ class DeleteRetained(OperationType[DeleteRetainedParameters]):
     access = WRITES_QUEUES
     parameter_model = DeleteRetainedParameters
     required_capability = "mqtt"
-    changes_replicated_data = True
-    irreversible = True
     success_message = gettext_noop("Deleted the retained message.")
 
     def target(self, params: DeleteRetainedParameters) -> str:
@@ -142,7 +149,12 @@ class DeleteRetained(OperationType[DeleteRetainedParameters]):
         )
         filters = (Filter(text=_("Only one topic"), content=topic_of(message)),)
         return Plan(
-            lines, (), {"position": message["position"], "at": message["at"]}, resolved, filters=filters
+            lines,
+            (),
+            {"position": message["position"], "at": message["at"]},
+            resolved,
+            filters=filters,
+            effects=[Effect("delete", "message", params.vhost, RETAINED_QUEUE)],
         )
 
     def run(self, cluster: Cluster, params: DeleteRetainedParameters, report: Report) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
 from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Queue, QueueKey, count_bytes, count_messages
 from brokers.framework.operations.base import (
@@ -45,6 +46,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.routing_access import forwards_messages
+from brokers.framework.operations.side_effects import queue_deletions
 from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
@@ -68,7 +70,6 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
 
     name: ClassVar[str] = "declare-queue"
     title = gettext_lazy("Declare queue")
-    changes_replicated_data = True
     access = WRITES_CLUSTER
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -82,7 +83,8 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
         self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
     ) -> Plan[DeclareQueueParameters]:
         if cluster.find_queue(params.vhost, params.name) is None:
-            return Plan(tuple(_declare_lines(params)), (), {}, params)
+            effects = [Effect("create", "queue", params.vhost, params.name)]
+            return Plan(tuple(_declare_lines(params)), (), {}, params, effects=effects)
         raise RequestRejected(
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)
         )
@@ -124,9 +126,7 @@ class Purge(BulkOperation[QueuesParameters]):
 
     name: ClassVar[str] = "purge"
     title = gettext_lazy("Purge")
-    changes_replicated_data = True
     parameter_model = QueuesParameters
-    irreversible = True
     required_capability = "change_topology"
     progress_message = gettext_lazy("purging %s")
 
@@ -183,7 +183,12 @@ class Purge(BulkOperation[QueuesParameters]):
         ]
         if streams:
             warnings.append(_("Streams cannot be purged and will be skipped: %s.") % describe_queues(streams))
-        return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved)
+        # Messages can arrive before the purge, so no count is exact.
+        effects = [
+            Effect("delete", "message", *queue.key, Count.estimated(queue.ready_count.value))
+            for queue in queues
+        ]
+        return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved, effects=effects)
 
     def prepare_action(self, cluster: Cluster, params: QueuesParameters) -> Action:
         def purge(key: QueueKey) -> QueueActionResult:
@@ -232,9 +237,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
     name: ClassVar[str] = "delete-queue"
     title = gettext_lazy("Delete queue")
-    changes_replicated_data = True
     parameter_model = DeleteQueueParameters
-    irreversible = True
     required_capability = "change_topology"
     progress_message = gettext_lazy("deleting %s")
 
@@ -256,6 +259,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
             (*unknown_count_warnings(queues), *_delete_warnings(queues), *missing_queue_warnings(missing)),
             plan_basis(queues),
             resolved,
+            effects=list(queue_deletions(queues)),
         )
 
     def prepare_action(self, cluster: Cluster, params: DeleteQueueParameters) -> Action:
@@ -423,7 +427,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
                 _("Skipped because they have no eligible follower or are already led by the target: %s.")
                 % format_queue_names(skipped)
             )
-        return Plan(tuple(lines), tuple(warnings), basis, resolved)
+        effects = [Effect("move", "leader", *queue.key) for queue in moving]
+        return Plan(tuple(lines), tuple(warnings), basis, resolved, effects=effects)
 
     def prepare_action(self, cluster: Cluster, params: TransferLeadershipParameters) -> Action:
         def transfer(key: QueueKey) -> QueueActionResult:

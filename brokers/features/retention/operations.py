@@ -17,6 +17,8 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import UNKNOWN
+from brokers.domain.effects import Effect
 from brokers.framework.operations.base import OperationType, Plan, Report, refuse_if
 from brokers.framework.operations.parameters import NonNegativeInt, Parameters
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, Access
@@ -147,7 +149,6 @@ class SetRetention(OperationType[RetentionParameters]):
     success_message = gettext_noop("Saved the retention settings.")
     parameter_model = RetentionParameters
     target_template = TARGET
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: RetentionParameters
@@ -173,7 +174,12 @@ class SetRetention(OperationType[RetentionParameters]):
             lines.append(_("Data that was already deleted is not restored."))
         else:
             lines.append(_("This applies to all clusters in this console."))
-        return Plan(tuple(lines), tuple(_warnings(shorter, after)) if changed else (), basis, params)
+        effects = [
+            Effect("delete" if shortened_kinds(before, after) else "change", "retention", count=UNKNOWN)
+        ]
+        return Plan(
+            tuple(lines), tuple(_warnings(shorter, after)) if changed else (), basis, params, effects=effects
+        )
 
     def run(self, cluster: Cluster, params: RetentionParameters, report: Report) -> dict[str, Any]:
         save_retention({kind: timedelta(seconds=seconds) for kind, seconds in params.changes().items()})

@@ -20,10 +20,11 @@ from brokers.adapters.interfaces.topology import (
     ResourceKind,
 )
 from brokers.adapters.listing import Query, all_rows
-from brokers.adapters.policy_effect import PredictedLoss, matching_queues, predict_losses
+from brokers.adapters.policy_effect import matching_queues
 from brokers.domain.content import DELAYED
+from brokers.domain.counts import Count
+from brokers.domain.effects import Action, Effect
 from brokers.domain.errors import NotFound
-from brokers.domain.types import count_messages
 from brokers.framework.operations.base import (
     READS_CLUSTER,
     WRITES_CLUSTER,
@@ -36,8 +37,6 @@ from brokers.framework.operations.base import (
     Report,
     Step,
 )
-from brokers.framework.operations.bulk import describe_queues
-from brokers.framework.operations.federation_risks import federation_risks
 from brokers.framework.operations.filters import message_filters
 from brokers.framework.operations.parameters import (
     Internal,
@@ -47,14 +46,14 @@ from brokers.framework.operations.parameters import (
     P,
     Positions,
     QueueParameters,
-    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
+from brokers.framework.operations.side_effects import federation_risks, forwarding_risks, policy_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
-from brokers.text.formatting import duration
+from brokers.text.naming import queue_name
 from brokers.text.patterns.regex import PatternError, Regex
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.text.translatable import gettext as _
@@ -107,7 +106,7 @@ class BindingParameters(VHostParameters):
         )
 
 
-class PolicyParameters(TransferParameters, VHostParameters):
+class PolicyParameters(VHostParameters):
     name: Name = Field(title=gettext_noop("Name"), description="Name of the policy.")
     operator: bool = Field(
         default=False,
@@ -131,13 +130,10 @@ class SetPolicyParameters(PolicyParameters):
         description="Priority of the policy. The highest matching priority wins.",
     )
 
-    def policy_values(self) -> dict[str, Any]:
-        return {name: value for name, value in self.public_values().items() if name != "accept_risks"}
-
     @property
     def policy(self) -> PolicyRow:
         """The ``Policy`` to store. Valid only after ``plan()`` has filled in the omitted fields."""
-        return PolicyRow(**self.policy_values())
+        return PolicyRow(**self.public_values())
 
 
 def _find_exchange(cluster: Cluster, params: ExchangeParameters) -> ExchangeRow | None:
@@ -167,7 +163,6 @@ def _find_policy(policies: Iterable[PolicyRow], params: PolicyParameters) -> Pol
 class TopologyOperation(OperationType[P]):
     """An operation on an exchange, a binding or a policy."""
 
-    changes_replicated_data = True
     access = WRITES_CLUSTER
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -196,7 +191,8 @@ class DeclareExchange(TopologyOperation[DeclareExchangeParameters]):
             % {"name": params.name, "type": params.type},
             _("Until it has a binding, messages published to it are unroutable and dropped."),
         )
-        return Plan(lines, (), params.public_values(), params)
+        effects = [Effect("create", "exchange", params.vhost, params.name)]
+        return Plan(lines, (), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: DeclareExchangeParameters, report: Report) -> dict[str, Any]:
         cluster.topology().declare_exchange(Exchange(**params.public_values()))
@@ -216,7 +212,6 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
     success_message = gettext_noop("Deleted exchange %(name)s.")
     parameter_model = ExchangeParameters
     target_template = "{name}"
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ExchangeParameters
@@ -235,13 +230,20 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
             _("Messages that are already in queues are not affected."),
         ]
         warnings = _dependency_warnings(cluster, vhost, name)
+        policies = [policy for policy in cluster.topology().policies(vhost) if policy.name == exchange.policy]
+        effects = [
+            Effect("delete", "exchange", vhost, name),
+            Effect("delete", "binding", vhost, count=Count.exact(bindings)),
+            *(risk for risk in federation_risks(cluster, policies) if risk.name == queue_name(vhost, name)),
+        ]
         if (
             exchange.type == DELAYED_EXCHANGE_TYPE
             and (lost := cluster.messages().delayed_summary((vhost, name)).messages) != 0
         ):
             basis["waiting"] = True
+            effects.append(Effect("delete", "message", vhost, name, Count.estimated(lost)))
             warnings.insert(0, _delayed_loss_warning(lost))
-        return Plan(tuple(lines), tuple(warnings), basis, params)
+        return Plan(tuple(lines), tuple(warnings), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: ExchangeParameters, report: Report) -> dict[str, Any]:
         cluster.topology().delete_exchange(params.vhost, params.name)
@@ -304,7 +306,8 @@ class Bind(TopologyOperation[BindingParameters]):
             _("Matching messages published to %(source)s will also be routed to %(to)s.") % values,
             _("Messages that were published earlier are not affected."),
         ]
-        return Plan(tuple(lines), (), params.public_values(), params)
+        effects = [Effect("create", "binding", params.vhost, params.source)]
+        return Plan(tuple(lines), (), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
         cluster.topology().bind(params.binding)
@@ -324,7 +327,6 @@ class Unbind(TopologyOperation[BindingParameters]):
     success_message = gettext_noop("Unbound %(destination)s from %(source)s.")
     parameter_model = BindingParameters
     target_template = "{source} → {destination}"
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
@@ -348,7 +350,10 @@ class Unbind(TopologyOperation[BindingParameters]):
             if binding_count == 1
             else []
         )
-        return Plan(tuple(lines), tuple(warnings), params.public_values(), params)
+        effects = [Effect("delete", "binding", params.vhost, params.source)]
+        if binding_count == 1 and cluster.topology().exchange(params.vhost, params.source).auto_delete:
+            effects.append(Effect("delete", "exchange", params.vhost, params.source))
+        return Plan(tuple(lines), tuple(warnings), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
         cluster.topology().unbind(params.binding)
@@ -397,14 +402,19 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         matcher = cluster.topology().policy_matcher()
         matching = matching_queues(matcher, policy, cluster.snapshot().queues)
         competing = [p for p in others if p.operator == policy.operator and p.priority >= policy.priority]
-        losses = predict_losses(matcher, matching, policies, [*others, policy])
+        competing = [p for p in competing if not matching or matching_queues(matcher, p, matching)]
         is_change = before is None or replace(before, queues=0, exchanges=0) != policy
+        effects = [
+            Effect("change" if before else "create", "policy", params.vhost, params.name),
+            *policy_risks(cluster, [policy], before),
+            *federation_risks(cluster, [policy, before or policy] if is_change else []),
+        ]
         return Plan(
             tuple(_policy_lines(params, before, [queue.name for queue in matching])),
-            (*_loss_warnings(losses), *_policy_warnings(params, bool(matching), competing)),
-            {**params.policy_values(), "before": str(before), "loses": bool(losses)},
+            tuple(_policy_warnings(params, bool(matching), competing)),
+            {**params.public_values(), "before": str(before)},
             params,
-            risks=federation_risks(cluster, [policy, before or policy]) if is_change else (),
+            effects=effects,
         )
 
     def run(self, cluster: Cluster, params: SetPolicyParameters, report: Report) -> dict[str, Any]:
@@ -415,7 +425,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters]):
         self, cluster: Cluster, params: SetPolicyParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         stored = _find_policy(cluster.topology().policies(params.vhost), params)
-        return differences(params.name, stored, params.policy_values())
+        return differences(params.name, stored, params.public_values())
 
 
 def _merge_policy(before: PolicyRow | None, params: SetPolicyParameters) -> SetPolicyParameters:
@@ -448,6 +458,8 @@ def _policy_lines(
     }
     if before is not None:
         yield _("Policy %(name)s will be updated to set %(settings)s.") % values
+        if before.priority != params.priority:
+            yield _("%(name)s will be set to %(value)s.") % {"name": "priority", "value": params.priority}
         if removed := [key for key in before.definition if key not in params.policy.definition]:
             yield _("These keys will be removed: %s.") % ", ".join(removed)
     else:
@@ -475,40 +487,6 @@ def _policy_warnings(
         ) % (", ".join(policy.name for policy in competing[:MAX_LISTED_NAMES]))
 
 
-def _loss_warnings(losses: Sequence[PredictedLoss]) -> Iterator[str]:
-    """Yield warnings about the messages and queues that a policy change would remove."""
-    if dropping := [loss for loss in losses if loss.dropped]:
-        count = sum(loss.dropped for loss in dropping)
-        yield format_plural(
-            "%(count)s message in %(queues)s exceeds the limit and will be dropped immediately.",
-            "%(count)s messages in %(queues)s exceed the limit and will be dropped immediately, oldest first.",
-            count,
-            queues=describe_queues([loss.queue for loss in dropping]),
-        )
-    if expiring := [loss for loss in losses if loss.expired]:
-        count = sum(loss.expired for loss in expiring)
-        yield format_plural(
-            "%(count)s message in %(queues)s will expire immediately: it is %(age)s old.",
-            "Up to %(count)s messages in %(queues)s will expire immediately: the oldest is %(age)s old.",
-            count,
-            queues=describe_queues([loss.queue for loss in expiring]),
-            age=duration(max(loss.queue.oldest_age or 0 for loss in expiring)),
-        )
-    if dead_lettering := [loss.queue for loss in (*dropping, *expiring) if loss.dead_lettered]:
-        yield _("The messages in %s will be dead-lettered.") % describe_queues(
-            list(dict.fromkeys(dead_lettering))
-        )
-    if unused := [loss for loss in losses if loss.unused_for is not None]:
-        yield _(
-            "%(queues)s (no consumers, %(messages)s) will be deleted once unused for %(time)s, possibly "
-            "immediately."
-        ) % {
-            "queues": describe_queues([loss.queue for loss in unused]),
-            "messages": plurals.messages(count_messages(loss.queue for loss in unused).value),
-            "time": duration(min(loss.unused_for or 0 for loss in unused)),
-        }
-
-
 class DeletePolicy(TopologyOperation[PolicyParameters]):
     """Deletes a policy or an operator policy."""
 
@@ -517,7 +495,6 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
     success_message = gettext_noop("Deleted policy %(name)s.")
     parameter_model = PolicyParameters
     target_template = "{name}"
-    irreversible = True
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: PolicyParameters) -> Plan[PolicyParameters]:
         policies = cluster.topology().policies(params.vhost)
@@ -532,17 +509,13 @@ class DeletePolicy(TopologyOperation[PolicyParameters]):
             ),
             _("Its settings (%s) will stop applying immediately.") % ", ".join(policy.definition),
         ]
-        matcher = cluster.topology().policy_matcher()
-        matching = matching_queues(matcher, policy, cluster.snapshot().queues)
-        losses = predict_losses(matcher, matching, policies, [p for p in policies if p is not policy])
-        basis = {"policy": str(policy), "loses": bool(losses)}
-        return Plan(
-            tuple(lines),
-            tuple(_loss_warnings(losses)),
-            basis,
-            params,
-            risks=federation_risks(cluster, [policy]),
-        )
+        basis = {"policy": str(policy)}
+        effects = [
+            Effect("delete", "policy", params.vhost, params.name),
+            *policy_risks(cluster, [], policy),
+            *federation_risks(cluster, [policy]),
+        ]
+        return Plan(tuple(lines), (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: PolicyParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_policy(params.vhost, params.name, operator=params.operator)
@@ -579,8 +552,8 @@ class ReleaseDelayed(
     """Routes messages in a delayed exchange immediately, without waiting for their delay."""
 
     name: ClassVar[str] = "release-delayed"
+    action: ClassVar[Action] = "move"
     title = gettext_lazy("Release delayed messages")
-    changes_replicated_data = True
     access = WRITES_CLUSTER
     parameter_model = DelayedMessagesParameters
     can_be_partial = True
@@ -597,8 +570,30 @@ class ReleaseDelayed(
         cursor = params.cursor or cluster.dead_letters().cursor((params.vhost, params.name, DELAYED))
         resolved = params.replace(until=until, count=count, cursor=cursor)
         lines, warnings = self.describe(plurals.messages(count), params.name)
+        effects = [Effect(self.action, "message", params.vhost, params.name, Count.estimated(resolved.count))]
         return Plan(
-            lines, warnings, {"until": until}, resolved, filters=tuple(message_filters(positions=positions))
+            lines,
+            warnings,
+            {"until": until},
+            resolved,
+            filters=tuple(message_filters(positions=positions)),
+            effects=effects,
+        )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: DelayedMessagesParameters
+    ) -> Iterable[Effect]:
+        return (
+            forwarding_risks(cluster, params.vhost, params.name, params.count)
+            if self.action == "move"
+            else ()
+        )
+
+    def remaining_effects(
+        self, row: models.Cluster, cluster: Cluster, job: Job[DelayedMessagesParameters]
+    ) -> Iterable[Effect]:
+        return self.side_effects(
+            row, cluster, job.params.replace(count=job.params.count - job.cursor.get("done", 0))
         )
 
     def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -625,7 +620,7 @@ class ReleaseDelayed(
                 selection,
                 position,
                 job.batch_size(MAX_BATCH_MESSAGES),
-                discard=self.irreversible,
+                discard=self.action == "delete",
             )
             position, done, left = batch.next_position, done + batch.count, left + sum(batch.skipped.values())
             yield Step({"at": position, "done": done, "left": left}, done + left, params.count, batch.count)
@@ -663,8 +658,8 @@ class DiscardDelayed(ReleaseDelayed):
     """Discards messages that are waiting in a delayed exchange."""
 
     name: ClassVar[str] = "discard-delayed"
+    action = "delete"
     title = gettext_lazy("Discard delayed messages")
-    irreversible = True
 
     def describe(self, messages: str, exchange: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         return (

@@ -11,7 +11,9 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.policy_effect import can_lose_while_waiting
 from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Capability, DeliveryGate, Queue, QueueKey
 from brokers.framework.operations.base import Plan, PreconditionFailed
 from brokers.framework.operations.bulk import (
@@ -66,7 +68,6 @@ Selection = TypeVar("Selection", bound=SelectionParameters)
 class TrafficControlOperation(BulkOperation[Selection]):
     """An operation on the deliveries of queues that are listed or that match a pattern."""
 
-    changes_replicated_data = True
     required_capability: ClassVar[Capability | None] = "control_traffic"
     verify_timeout_s = METADATA_TIMEOUT_S
 
@@ -112,6 +113,7 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
             plan_basis(queues),
             params.with_queues([queue.key for queue in queues]),
             filters=tuple(params.filters()),
+            effects=list(_pause_effects(cluster, queues, params)),
         )
 
     def with_requester(self, params: PauseParameters, username: str, reason: str) -> PauseParameters:
@@ -159,6 +161,17 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
         yield _("Backlog alerts are suspended. By default, a forgotten pause raises an alert after an hour.")
     else:
         yield _("Backlog alerts are suspended during the pause.")
+
+
+def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:
+    behaviors, text = cluster.topology().behaviors(queues), _("%s can drop messages while it is paused.")
+    for queue in queues:
+        yield Effect("pause", "queue", *queue.key)
+        behavior, duration_s = behaviors[queue.key], None if params.resume_rate else params.duration
+        if can_lose_while_waiting(behavior) and (
+            behavior.is_bounded or _can_expire(queue, behavior.ttl, duration_s)
+        ):
+            yield side_effect("drop", "delivery-paused", text % queue_name(*queue.key), queue.key)
 
 
 def _pause_warnings(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
@@ -216,6 +229,7 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
             plan_basis(queues),
             params.with_queues([queue.key for queue in queues]),
             filters=tuple(params.filters()),
+            effects=[Effect("resume", "queue", *queue.key) for queue in queues],
         )
 
     def prepare_action(self, cluster: Cluster, params: ResumeParameters) -> Action:

@@ -17,8 +17,8 @@ from brokers import models
 from brokers.adapters.control.standby import LOCAL_VHOSTS
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.messages import Message
-from brokers.domain.effects import UNDECLARED, Effect, ReplicatedKind, merge_subjects
 from brokers.adapters.interfaces.statistics import forbid_statistics
+from brokers.domain.effects import UNDECLARED, Effect, ReplicatedKind, merge_subjects
 from brokers.domain.errors import (
     ClusterUnavailable,
     OutcomeUnknown,
@@ -158,7 +158,7 @@ def _wrap_plan(plan: PlanMethod[P]) -> PlanMethod[P]:
                 refuse_if(cluster.unsupported_capabilities.get(self.required_capability, ""))
                 result = plan(self, row, cluster, params)
                 if result.refusal:
-                    return result if result.risks else replace(result, effects=())
+                    return replace(result, effects=())
                 row.authorize(self.requirements(row, result.params))
                 declared = result.effects or UNDECLARED
                 _refuse_on_standby(cluster, declared)
@@ -289,7 +289,7 @@ class OperationType(ABC, Generic[P]):
     def run(self, cluster: Cluster, params: P, report: Report) -> dict[str, Any]:
         """Run the operation and return a JSON-serializable result. Raises ``ClusterError``."""
 
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
+    def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
         """Return further effects that depend on the cluster's current state. Raises ``ClusterError``."""
         return ()
 
@@ -313,10 +313,8 @@ class OperationType(ABC, Generic[P]):
 class AccessOperation(OperationType[P]):
     """An operation on a broker's virtual hosts, users or permissions."""
 
-    changes_replicated_data = True
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "administer"
-    irreversible = True
     verify_timeout_s = METADATA_TIMEOUT_S
 
 

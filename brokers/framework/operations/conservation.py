@@ -16,12 +16,12 @@ from typing import Any, Final, TypedDict, final
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
-from brokers.adapters.queue_behavior import Priorities
+from brokers.adapters.queue_behavior import Priorities, is_stricter
 from brokers.domain.counts import Count
+from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.operations.base import BackgroundOperation, Job
 from brokers.framework.operations.parameters import P
-from brokers.framework.operations.risks import Risk, RiskType
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -88,7 +88,6 @@ class Baseline(TypedDict):
 class MessageTransfer(BackgroundOperation[P]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
-    changes_replicated_data = True
     can_be_partial = True
     confinement_note = gettext_noop(
         "Your role is limited to some queues, so a message that is imported or sent to another queue "
@@ -110,8 +109,12 @@ class MessageTransfer(BackgroundOperation[P]):
         return ()
 
     @final
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Risk]:
+    def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
         return [risk for transfer in self.transfers(row, cluster, params) for risk in preflight(transfer)]
+
+    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
+        """Return nothing: the steps check their destinations, because only they know what remains to be sent."""
+        return ()
 
     @final
     def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
@@ -123,27 +126,40 @@ class MessageTransfer(BackgroundOperation[P]):
         return [*counts, *self.other_problems(cluster, params, result)]
 
 
-def preflight(transfer: Transfer) -> Iterator[Risk]:
+def preflight(transfer: Transfer) -> Iterator[Effect]:
     """Yield the ways in which the destination could lose or reorder the messages of ``transfer``."""
     if transfer.messages == 0:
         return
     name = queue_name(*transfer.destination.key)
-    checks: tuple[tuple[RiskType, Callable[[Transfer], str]], ...] = (
-        ("loss", _length_risk),
-        ("loss", _ttl_risk),
-        ("loss", _expiry_risk),
-        ("loss", _deduplication_risk),
-        ("loss", _delivery_limit_risk),
-        ("loss", _dead_letter_risk),
-        ("loss", _last_value_risk),
-        ("reordering", _priority_risk),
-        ("reordering", _retry_risk),
-        ("duplication", _fan_out_risk),
-        ("alteration", _conversion_risk),
+    settings = transfer.behavior.settings
+    limits = "/".join(str(limit) for limit in (settings.max_length, settings.max_bytes) if limit is not None)
+    # A cause includes its limit, so that accepting it does not accept a limit that is set later.
+    checks: tuple[tuple[Action, str, Callable[[Transfer], str]], ...] = (
+        ("drop", f"{settings.overflow}={limits}", _length_risk),
+        ("drop", f"message-ttl={transfer.behavior.ttl}", _ttl_risk),
+        ("drop", f"expires={settings.expires}", _expiry_risk),
+        ("drop", "deduplication", _deduplication_risk),
+        ("drop", f"delivery-limit={settings.delivery_limit}", _delivery_limit_risk),
+        ("drop", "dead-letter-exchange", _dead_letter_risk),
+        ("drop", "last-value", _last_value_risk),
+        ("reorder", "priority", _priority_risk),
+        ("reorder", "retry", _retry_risk),
+        ("duplicate", "fan-out", _fan_out_risk),
+        ("alter", "amqp-0-9-1", _conversion_risk),
     )
-    for risk_type, check in checks:
+    for action, cause, check in checks:
         if text := check(transfer):
-            yield Risk(risk_type, _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+            yield side_effect(
+                action,
+                cause,
+                _("%(queue)s: %(text)s") % {"queue": name, "text": text},
+                transfer.destination.key,
+            )
+
+
+def overflow_risks(transfer: Transfer) -> list[Effect]:
+    """Return the risk that ``transfer`` displaces older messages from its destination, if any."""
+    return [risk for risk in preflight(transfer) if risk.cause.startswith(Overflow.DROP_HEAD)]
 
 
 def _last_value_risk(transfer: Transfer) -> str:
@@ -341,13 +357,9 @@ def _length_risk(transfer: Transfer) -> str:
     return ""
 
 
-def _is_stricter(limit: int | None, before: int | None) -> bool:
-    return limit is not None and (before is None or limit < before)
-
-
 def _ttl_risk(transfer: Transfer) -> str:
     ttl = transfer.behavior.ttl
-    if not _is_stricter(ttl, transfer.source.ttl if transfer.source else None):
+    if not is_stricter(ttl, transfer.source.ttl if transfer.source else None):
         return ""
     return _("its messages expire after %s ms. Raise or remove the TTL first.") % f"{ttl:,}"
 
@@ -355,7 +367,7 @@ def _ttl_risk(transfer: Transfer) -> str:
 def _expiry_risk(transfer: Transfer) -> str:
     expires = transfer.behavior.settings.expires
     before = transfer.source.settings.expires if transfer.source else None
-    if transfer.destination.consumers or not _is_stricter(expires, before):
+    if transfer.destination.consumers or not is_stricter(expires, before):
         return ""
     return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
 
@@ -375,7 +387,7 @@ def _delivery_limit_risk(transfer: Transfer) -> str:
         return ""
     if settings.dead_letter_exchange is not None:
         return ""
-    if not _is_stricter(settings.delivery_limit, source.settings.delivery_limit):
+    if not is_stricter(settings.delivery_limit, source.settings.delivery_limit):
         return ""
     return (
         _(

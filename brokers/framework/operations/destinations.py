@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.topology import Binding, Topology
 from brokers.adapters.listing import all_rows
 from brokers.adapters.republishing import DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import Job, refuse_if
@@ -29,8 +30,8 @@ from brokers.framework.operations.conservation import (
     record_consumer_presence,
     recount_length_limited_queues,
 )
-from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
-from brokers.framework.operations.risks import risk_refusal
+from brokers.framework.operations.parameters import Internal, Parameters, QueueParameters
+from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
 from brokers.text.translatable import gettext as _
 
 ROUTING_TIMEOUT_S: Final = 2.0
@@ -51,7 +52,7 @@ class MessageVolume(TypedDict):
     """False if the numbers are an upper bound."""
 
 
-class DestinationParameters(TransferParameters, QueueParameters):
+class DestinationParameters(QueueParameters):
     """The parameters of an operation that publishes messages of one queue to other queues."""
 
     count: Internal[int] = Field(default=0, description="Number of selected messages.")
@@ -117,6 +118,12 @@ class Sample:
         is_exact = not self.uninspected or len(names) == 1
         return {name: self.max_volume([name], is_exact=is_exact) for name in sorted(names)}
 
+    def alteration_risks(self, cluster: Cluster, params: Parameters) -> list[Effect]:
+        may_alter = not self.is_complete and cluster.client_publisher() is not None
+        return risks_of_alterations(
+            self.summary.alterations, covers_uninspected=may_alter and allows_alteration(params)
+        )
+
     def warnings(self, cluster: Cluster) -> Iterator[str]:
         if self.summary.has_deduplication_header:
             text = _("The header %s is removed, because queues would drop the messages as duplicates.")
@@ -137,9 +144,7 @@ def predict_routed_volumes(
         return sample.volumes_by_key()
     topology = cluster.topology()
     queues, exchange_types = _reachable(topology, vhost, exchange)
-    if (histories := cluster.histories()) is not None:
-        # A history is meant to discard old messages, and only holds copies of what its queue receives.
-        queues -= {histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost}
+    queues -= history_streams(cluster, vhost)
     routed = None
     if queues and exchange_types <= KEY_ROUTED_TYPES:
         routed = _keys_by_queue(topology, vhost, exchange, sample.counts)
@@ -223,7 +228,7 @@ class Destinations:
         if "baselines" in job.cursor:
             self._baselines = dict(job.cursor["baselines"])
             return
-        queues = self._cluster.recount_all(self._existing_queues())
+        queues = self._cluster.recount_all(find_queues(self._cluster, self._vhost, self._volumes))
         if job.cursor or job.was_interrupted:  # The counts may include messages of this operation.
             queues = [queue.without_counts() for queue in queues]
         self._baselines = {queue.name: baseline_of(queue) for queue in queues}
@@ -234,7 +239,7 @@ class Destinations:
 
     def transfers(self, *, waits_for_sizes: bool = True) -> list[Transfer]:
         """Return a ``Transfer`` per destination queue, with its current settings and message counts."""
-        queues = self._existing_queues()
+        queues = find_queues(self._cluster, self._vhost, self._volumes)
         if not queues:
             return []
         source = self._cluster.queue(self._params.vhost, self._params.name)
@@ -296,13 +301,14 @@ class Destinations:
                 sent = replace(transfer, destination=queue, messages=max(0, volume["messages"] - undelivered))
                 yield compare_destination_depth(sent, baseline, is_upper_bound=not volume["is_exact"])
 
-    def _existing_queues(self) -> list[Queue]:
-        keys: list[QueueKey] = [(self._vhost, name) for name in self._volumes]
-        if len(keys) > MAX_SINGLE_LOOKUPS:
-            listed = {queue.key: queue for queue in self._cluster.snapshot().queues}
-            return [listed[key] for key in keys if key in listed]
-        # The run reports the messages for a missing queue as unroutable.
-        return [queue for key in keys if (queue := self._cluster.find_queue(*key))]
+
+def find_queues(cluster: Cluster, vhost: str, names: Iterable[str]) -> list[Queue]:
+    keys: list[QueueKey] = [(vhost, name) for name in names]
+    if len(keys) > MAX_SINGLE_LOOKUPS:
+        listed = {queue.key: queue for queue in cluster.snapshot().queues}
+        return [listed[key] for key in keys if key in listed]
+    # The run reports the messages for a missing queue as unroutable.
+    return [queue for key in keys if (queue := cluster.find_queue(*key))]
 
 
 def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | None) -> Transfer:
@@ -322,3 +328,17 @@ def _remaining_transfer(transfer: Transfer, handled: int, baseline: Baseline | N
         before = Count.estimated(baseline["bytes"] if baseline else None)
         size = max(0, before.known_part + size - queue.byte_count.known_part)
     return replace(transfer, destination=queue, messages=messages, bytes=size)
+
+
+def refuse_remaining_risks(transfer: Transfer, written: int, baseline: Baseline, job: Job) -> None:
+    """Raise ``PreconditionFailed`` if continuing an import or a restore has a risk that was not accepted."""
+    growth = transfer.destination.message_count.known_part - baseline["depth"]
+    handled = max(written, growth) if job.was_interrupted else written  # The last batches may be unrecorded.
+    refuse_if(risk_refusal(preflight(_remaining_transfer(transfer, handled, baseline)), job.params))
+
+
+def history_streams(cluster: Cluster, vhost: str) -> set[str]:
+    """Return the streams that are meant to discard old messages, and only hold copies of what a queue receives."""
+    if (histories := cluster.histories()) is None:
+        return set()
+    return {histories.stream_name(key) for key in histories.limits_by_queue() if key[0] == vhost}

@@ -30,6 +30,7 @@ RISK_TYPES: Final[Mapping[Action, RiskType]] = {
 }
 ACTION_LABELS: Final[Mapping[Action, str]] = {
     "read": gettext_noop("Reads %s"), "create": gettext_noop("Creates %s"), "change": gettext_noop("Changes %s"),
+    "pause": gettext_noop("Pauses %s"), "resume": gettext_noop("Resumes %s"),
     "move": gettext_noop("Moves %s"), "republish": gettext_noop("Republishes %s"),
     "reorder": gettext_noop("Can reorder %s"), "duplicate": gettext_noop("Can duplicate %s"),
     "alter": gettext_noop("Alters %s"), "delete": gettext_noop("Deletes %s"), "drop": gettext_noop("Can drop %s"),

@@ -13,6 +13,7 @@ from django.contrib.auth.models import Group
 from brokers.adapters.exported_messages import encode_exported
 from brokers.adapters.interfaces.dead_letters import RedriveTarget
 from brokers.adapters.interfaces.retained import ReplayTarget
+from brokers.domain.effects import Effect
 from brokers.domain.entries import MessageBlock
 from brokers.domain.errors import RequestRejected
 from brokers.features.messages.uploads import store_upload
@@ -46,7 +47,13 @@ def limited(adapter: Mock) -> Cluster:
 @pytest.fixture
 def confined(limited: Cluster) -> Any:
     kind = OPERATION_TYPES["discard"]
-    return adapter_for(runner.confirm(kind, limited, Plan(params=kind.load({"vhost": "/", "name": "own"}))))
+    return adapter_for(
+        runner.confirm(
+            kind,
+            limited,
+            Plan(effects=[Effect("create", "message")], params=kind.load({"vhost": "/", "name": "own"})),
+        )
+    )
 
 
 def block_of(**fields: object) -> bytes:

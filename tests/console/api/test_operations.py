@@ -14,6 +14,7 @@ from django.utils import timezone
 from jsonschema import Draft4Validator
 
 from brokers.adapters.interfaces.administration import User
+from brokers.domain.effects import UNDECLARED, Effect
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.bulk import BackgroundBulkOperation
@@ -162,7 +163,11 @@ def test_duplicate_operation_is_never_started(
     params = parse_parameters(operation_type, SAMPLE_PARAMS[kind])
     request = {"kind": kind, "params": SAMPLE_PARAMS[kind], "key": "a click"}
     first = runner.confirm(
-        operation_type, row, Plan(params=params), created_by=ConsoleUser.objects.get(), request="a click"
+        operation_type,
+        row,
+        Plan(params=params, effects=[Effect("read", "cluster")]),
+        created_by=ConsoleUser.objects.get(),
+        request="a click",
     )
     assert send(**request)[1]["id"] == first.pk
     status, response = send(**(request | {"key": "another click"}))
@@ -185,7 +190,10 @@ def test_destructive_operation_requires_reauthentication(
     send: Callable[..., tuple[int, dict[str, Any]]], kind: str
 ) -> None:
     operation_type = OPERATION_TYPES[kind]
-    destroys = operation_type.is_destructive(parse_parameters(operation_type, SAMPLE_PARAMS[kind]))
+    plan = send(kind, SAMPLE_PARAMS[kind], dry_run=True)[1]["plan"]
+    assert plan["rejection_reason"] or plan["effects"] not in ([], [UNDECLARED[0].as_json()])
+    destroys = any(Effect.from_json(effect).authority for effect in plan["effects"])
+    assert destroys or plan["rejection_reason"] or not kind.startswith(("delete", "purge", "clear", "close"))
     status, response = send(kind, SAMPLE_PARAMS[kind], scope="operate", reauthenticated=False)
     assert (status == 403) == (destroys or bool(operation_type.access.administers)), response
     assert (send(kind, SAMPLE_PARAMS[kind], scope="admin", reauthenticated=False)[0] == 403) == destroys

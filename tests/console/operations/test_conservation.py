@@ -11,6 +11,7 @@ from brokers.adapters.queue_behavior import QueueBehavior
 from brokers.adapters.rabbitmq.policies import resolve_queue_behavior
 from brokers.domain.types import Queue
 from brokers.framework.operations.conservation import CountComparison, Transfer, preflight, reconcile
+from brokers.framework.operations.risks import risks_of
 
 
 def queue(type: str = "classic", present: int | None = 0, **arguments: Any) -> Queue:
@@ -25,7 +26,7 @@ def behavior(subject: Queue, *policies: PolicyRow, release: str = "4.2.5") -> Qu
 def risk_types(destination: Queue, source: Queue | None = None, **fields: Any) -> list[str]:
     fields = {"messages": 100, "bytes": 1000, "priorities": frozenset({None}), **fields}
     transfer = Transfer(destination, behavior(destination), source=behavior(source or queue()), **fields)
-    return [risk.type for risk in preflight(transfer)]
+    return [risk.type for risk in risks_of(preflight(transfer))]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,7 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from brokers.framework.operations import OPERATION_TYPES, worker
-from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.operations import run_until_finished
@@ -30,14 +29,6 @@ def purge(row: Cluster, fake: FakeCluster) -> Operation:
 
 def resume(operation: Operation) -> None:
     worker.resume(operation, dispatch=False)
-
-
-def test_the_operations_that_delete_messages() -> None:
-    assert {
-        name
-        for name, kind in OPERATION_TYPES.items()
-        if isinstance(kind, BackgroundOperation) and kind.deletes_messages
-    } == {"delete-queue-many", "discard", "purge-many"}
 
 
 @pytest.mark.parametrize("state", [State.CONFIRMED, State.RUNNING, State.PAUSED])

@@ -9,11 +9,11 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import Client
 
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.framework.operations import OPERATION_TYPES, runner, verification
 from brokers.framework.operations.conservation import MessageTransfer
-from brokers.framework.operations.risks import Risk
 from brokers.management.common import PARTIAL_EXIT_STATUS
 from brokers.models import Cluster, Operation
 from tests.console.dialogs import confirm, risk_values
@@ -34,10 +34,13 @@ def verify_with(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Veri
 
 
 @pytest.fixture
-def risky(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[Risk]:
+def risky(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> list[Effect]:
     """Make the ``failover`` operation report two risks, and return them."""
-    risks = [Risk("loss", "The queue may drop messages."), Risk("reordering", "The order may change.")]
-    monkeypatch.setattr(Failover, "assess_risks", lambda *args: risks)
+    risks = [
+        side_effect("drop", "max-length", "The queue may drop messages."),
+        side_effect("reorder", "priority", "The order may change."),
+    ]
+    monkeypatch.setattr(Failover, "side_effects", lambda *args: risks)
     return risks
 
 
@@ -108,7 +111,7 @@ def test_command_accepts_the_options_that_the_error_suggests(capsys: pytest.Capt
 
 
 @pytest.mark.integration
-def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Risk]) -> None:
+def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Effect]) -> None:
     dialog = operator.get(DIALOG_URL).content.decode()
     assert risky[0].text in dialog
     loss, reordering = risk_values(dialog)
@@ -117,10 +120,10 @@ def test_the_dialog_asks_to_accept_each_risk(operator: Client, risky: list[Risk]
         in confirm(operator, DIALOG_URL, {"accept_risks": [loss]}).content.decode()
     )
     # An acceptance covers only the risk that the user has seen.
-    risky[0] = Risk("loss", "The messages would expire.")
+    risky[0] = side_effect("drop", "message-ttl", "The messages would expire.")
     dialog = confirm(operator, DIALOG_URL, {"accept_risks": [loss, reordering]}).content.decode()
     assert not Operation.objects.exists()
-    confirm(operator, DIALOG_URL, {"accept_risks": risk_values(dialog)})
+    confirm(operator, DIALOG_URL, {"accept_risks": risk_values(dialog), "typed": "orders", "reason": "test"})
     page = operator.get(f"/clusters/local/operations/{Operation.objects.get().pk}/").content.decode()
     assert f"Accepted risk: {risky[0].text}" in page
 

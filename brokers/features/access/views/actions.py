@@ -169,7 +169,6 @@ class DeleteVHostView(AccessControlView):
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete virtual host %s")
     parent = ("settings-vhosts",)
-    confirmation_kwarg = "vhost"
 
 
 class SetBrokerUserView(AccessControlView):
@@ -267,7 +266,6 @@ class DeleteBrokerUserView(AccessControlView):
     kind = DeleteBrokerUser()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete user %s")
-    confirmation_kwarg = "user"
 
 
 class SetPermissionView(AccessControlView):
@@ -301,7 +299,6 @@ class ClearPermissionView(AccessControlView):
     kind: ClassVar[OperationType] = ClearPermission()
     title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
     parent = "settings-user", "user"
-    confirmation_kwarg = "user"
 
 
 class SetTopicPermissionView(SetPermissionView):

@@ -24,6 +24,7 @@ from brokers.backup_storage.selection import BackupScope, Selection, describe_se
 from brokers.backup_storage.store import Store
 from brokers.domain.content import SourceKey
 from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Queue, count_messages
 from brokers.features.backups import console_database
 from brokers.features.backups.archive.extract import extract
@@ -51,7 +52,6 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, unsupported_reason
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
-from brokers.framework.operations.risks import Risk
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.text import plurals
 from brokers.text.formatting import duration, format_utc, size
@@ -186,8 +186,10 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             )
             warnings.append(text % format_queue_names(incomplete, MAX_LISTED_QUEUES))
         changed_key = key_change(store, keys, is_unattended=params.scheduled or params.console_only)
-        risks = tuple(Risk("loss", text) for text in (store_mismatch(store), changed_key) if text)
-        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=risks)
+        causes = {"store": store_mismatch(store), "key": changed_key}
+        risks = [Effect("drop", "backup", cause=cause, text=text) for cause, text in causes.items() if text]
+        effects = [Effect("create", "backup", name=resolved.name), *risks]
+        return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -406,7 +408,10 @@ class AdoptBackups(OperationType[AdoptBackupsParameters]):
             if candidate.manifest is not None and candidate.manifest.partial
         ]
         warnings = (_("These backups are partial: %s.") % format_names(partial),) if partial else ()
-        return Plan(tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names))
+        effects = [Effect("read", "backup", name=name) for name in names]
+        return Plan(
+            tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names), effects=effects
+        )
 
     def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> dict[str, Any]:
         row = models.Cluster.objects.get(slug=params.cluster)
@@ -488,7 +493,8 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         is_idle = not any(gap.overlaps(point.moment, params.at) for gap in archived.head.gaps)
         lines = _recovery_lines(point, queues, name, params.at - point.moment if is_idle else 0.0)
         warnings = recovery_warnings(row, archived, point, is_whole_cluster=params.queues is None)
-        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=gap_risks(point, params.queues))
+        effects = [Effect("create", "backup", name=name), *gap_risks(point, params.queues)]
+        return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[RecoveryParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -602,9 +608,9 @@ def select_archived_logs(point: RecoveryPoint, selection: Selection) -> list[Arc
     return [archived_log for key, archived_log in known.items() if key in wanted]
 
 
-def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
+def gap_risks(point: RecoveryPoint, queues: Selection) -> list[Effect]:
     """Return a risk for each gap in the archive that affects ``queues`` at the requested time."""
-    return tuple(Risk("loss", _describe_gap(gap)) for gap in point.gaps_of(queues))
+    return [side_effect("drop", "archive-gap", _describe_gap(gap)) for gap in point.gaps_of(queues)]
 
 
 def _describe_gap(gap: Gap) -> str:

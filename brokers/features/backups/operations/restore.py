@@ -6,7 +6,8 @@ import secrets
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 from brokers import models
@@ -17,7 +18,9 @@ from brokers.backup_storage.manifest import Manifest, SavedQueue, SkippedQueue
 from brokers.backup_storage.reader import BackupReader, select_queues
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, SourceKey
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import SESSION_QUEUE, is_own_cluster_id
+from brokers.domain.effects import Effect
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.backups.message_loader import (
     BatchResult,
@@ -54,9 +57,15 @@ from brokers.framework.operations.base import (
     refuse_if_unmasking,
 )
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer, preflight
-from brokers.framework.operations.federation_risks import imported_federation_risks
+from brokers.framework.operations.destinations import refuse_remaining_risks
 from brokers.framework.operations.filters import message_filters
-from brokers.framework.operations.risks import is_accepted, risk_refusal, risks_of_alterations
+from brokers.framework.operations.risks import (
+    allows_alteration,
+    is_accepted,
+    risk_refusal,
+    risks_of_alterations,
+)
+from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.formatting import number, size
@@ -105,14 +114,13 @@ class _RestoreScope:
         """
         if not self.is_repeatable:
             return {}
-        return {
-            transfer.destination.key: refusal
-            for transfer in restore_transfers(
-                cluster, self.archive, self.targets, self.definitions().creatable
-            )
-            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role
-            if (refusal := risk_refusal(preflight(transfer), self._params))
-        }
+        by_queue = groupby(self.queue_risks(cluster), attrgetter("vhost", "name"))
+        return {key: refusal for key, risks in by_queue if (refusal := risk_refusal(risks, self._params))}
+
+    def queue_risks(self, cluster: Cluster) -> Iterator[Effect]:
+        for transfer in restore_transfers(cluster, self.archive, self.targets, self.definitions().creatable):
+            if transfer.destination.type != "stream" and not transfer.destination.mqtt_role:
+                yield from preflight(transfer)
 
     def definitions(self) -> DefinitionsToRestore:
         """Return the definitions that the restore must create, compared with the cluster's current ones."""
@@ -149,7 +157,6 @@ class Restore(MessageTransfer[RestoreParameters]):
     access = Access(reads=(CLUSTER,), writes=(CLUSTER,))
     parameter_model = RestoreParameters
     target_template = "backup {backup}"
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: RestoreParameters
@@ -182,10 +189,12 @@ class Restore(MessageTransfer[RestoreParameters]):
                     "Messages that were restored earlier are skipped. A full queue waits for a later run."
                 ),
             )
-        risks = imported_federation_risks(cluster, definitions.creatable)
+        risks = import_risks(cluster, definitions.creatable)
         if (publisher := cluster.client_publisher()) is not None:
             alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
-            risks += risks_of_alterations(alterations)
+            risks += risks_of_alterations(
+                alterations, covers_uninspected=not is_complete and allows_alteration(params)
+            )
             if not is_complete:
                 warnings.append(
                     gettext(
@@ -193,6 +202,11 @@ class Restore(MessageTransfer[RestoreParameters]):
                         "one would lose user_id, CC or BCC, unless you accept that risk."
                     )
                 )
+        if scope.is_repeatable:  # The queues with other risks are postponed.
+            risks += [risk for risk in scope.queue_risks(cluster) if is_accepted(risk, params)]
+        count = Count.estimated(
+            sum(target.saved.count_in_range(*target.position_range) for target in scope.targets)
+        )
         grants_access = any(map(is_access_grant, definitions.absent))
         if grants_access and not row.allows(ADMINISTERS_CLUSTER):
             refuse_if(
@@ -205,8 +219,8 @@ class Restore(MessageTransfer[RestoreParameters]):
             lines,
             tuple(warnings),
             params=params.replace(grants_access=grants_access),
-            risks=risks,
             filters=tuple(message_filters(since=params.since, until=params.until)),
+            effects=[Effect("restore", "message", count=count), *risks],
         )
 
     def extra_access(self, row: models.Cluster, params: RestoreParameters) -> Iterator[Access]:
@@ -244,7 +258,7 @@ class Restore(MessageTransfer[RestoreParameters]):
         if job.was_interrupted and cursor["definitions"] is not None and not content.is_write_idempotent:
             cursor["may_have_duplicates"] = True
         files = [archive.manifest.definitions, *(part for queue in queues for part in queue.parts)]
-        publisher = None if is_accepted("alteration", job.params) else cluster.client_publisher()
+        publisher = None if allows_alteration(job.params) else cluster.client_publisher()
         owners = {part: target for target in scope.targets for part in target.saved.parts}
         for file in files[cursor["checked"] :]:
             archive.verify_file(file)
@@ -262,7 +276,8 @@ class Restore(MessageTransfer[RestoreParameters]):
             )
         if "before" not in cursor:
             row = models.Operation.objects.get(pk=job.pk).cluster
-            refuse_if(risk_refusal(self.assess_risks(row, cluster, job.params), job.params))
+            refuse_if(risk_refusal(self.side_effects(row, cluster, job.params), job.params))
+            refuse_if(risk_refusal(import_risks(cluster, scope.definitions().creatable), job.params))
             cursor["before"] = scope.definitions().before_import()
             yield Step(dict(cursor), 0, total, 0, gettext("creating definitions"))
         if "counts" not in cursor:
@@ -281,6 +296,11 @@ class Restore(MessageTransfer[RestoreParameters]):
             replace(target, position_range=(0, 0)) if record["skipped"] else target
             for target, record in zip(scope.targets, counts, strict=True)
         ]
+        if "counts" in job.cursor and not scope.is_repeatable:
+            records = {target.key: record for target, record in zip(targets, counts, strict=True)}
+            for transfer in restore_transfers(cluster, archive, targets[cursor["at"][0] :], ()):
+                if (record := records[transfer.destination.key])["baseline"]:
+                    refuse_remaining_risks(transfer, record["written"], record["baseline"], job)
         cost = unsaved_bytes = 0
         last_checkpoint_at = time.monotonic()
         start = RestoreCursor(*cursor["at"])

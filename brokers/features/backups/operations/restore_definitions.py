@@ -28,8 +28,8 @@ from brokers.framework.operations.parameters import (
     Internal,
     Name,
     NonNegativeInt,
+    Parameters,
     QueueKeys,
-    TransferParameters,
 )
 from brokers.framework.operations.routing_access import starts_federation
 from brokers.models import Backup
@@ -54,7 +54,7 @@ def is_access_grant(item: Item) -> bool:
     return item.section in ACCESS_SECTIONS or item.is_link or is_federation_policy or is_upstream_set
 
 
-class RestoreParameters(TransferParameters):
+class RestoreParameters(Parameters):
     backup: Name = Field(description="Name of the backup.")
     definitions: bool = Field(
         default=True, description="Create the missing definitions that the restored queues need."

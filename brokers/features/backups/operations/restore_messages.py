@@ -22,7 +22,6 @@ from brokers.framework.operations.conservation import (
     Transfer,
     baseline_of,
     compare_destination_depth,
-    preflight,
     recount_length_limited_queues,
 )
 from brokers.text.naming import queue_name
@@ -60,23 +59,6 @@ def restore_transfers(
         # The size of a subset of the messages is unknown, so the total size is used as an upper bound.
         messages = saved.count_in_range(*target.position_range)
         yield Transfer(queue, behavior, messages, saved.bytes, source, priorities, converted=saved.converted)
-    if policies:
-        yield from _affected_by_policies(cluster, list(existing.values()), behaviors)
-
-
-def _affected_by_policies(
-    cluster: Cluster, queues: Sequence[Queue], after: Mapping[QueueKey, QueueBehavior]
-) -> Iterator[Transfer]:
-    """Yield a ``Transfer`` per existing queue whose messages a restored policy could drop or reorder."""
-    before = cluster.topology().behaviors(queues)
-    for queue in queues:
-        unknown = Transfer(
-            replace(queue, messages=0, bytes=0), after[queue.key], None, source=before[queue.key]
-        )
-        # Counting needs a connection per queue, so it is done only where the count can matter.
-        if unknown.source != unknown.behavior and any(preflight(unknown)):
-            [current] = recount_length_limited_queues(cluster, [cluster.recount(queue)], after)
-            yield replace(unknown, messages=current.messages, bytes=current.bytes)
 
 
 def _source_behaviors(

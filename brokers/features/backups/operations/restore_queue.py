@@ -18,7 +18,9 @@ from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovered_queue import RecoveredQueue
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
 from brokers.backup_storage.manifest import SavedQueue
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import extract_policies
+from brokers.domain.effects import Effect
 from brokers.features.backups.archive.runner import refresh
 from brokers.features.backups.operations.backup import (
     Recovery,
@@ -41,7 +43,8 @@ from brokers.framework.operations.conservation import (
     Transfer,
     recount_length_limited_queues,
 )
-from brokers.framework.operations.parameters import Internal, QueueParameters, TransferParameters
+from brokers.framework.operations.parameters import Internal, QueueParameters
+from brokers.framework.operations.side_effects import import_risks
 from brokers.text import plurals
 from brokers.text.formatting import format_utc, size
 from brokers.text.naming import queue_name
@@ -55,7 +58,7 @@ NO_RENAMING: Final = Renaming.parse([], "")
 T = TypeVar("T")
 
 
-class RestoreQueueParameters(TransferParameters, QueueParameters):
+class RestoreQueueParameters(QueueParameters):
     at: float | None = Field(
         default=None,
         allow_inf_nan=False,
@@ -72,7 +75,11 @@ class RestoreQueueParameters(TransferParameters, QueueParameters):
         return RecoveryParameters.load({**values, "queues": [[self.vhost, self.name]]})
 
     def for_restore(self) -> RestoreParameters:
-        values = {"backup": self.backup, "accept_risks": self.accept_risks}
+        values = {
+            "backup": self.backup,
+            "accept_risks": self.accept_risks,
+            "confirmed_risks": self.confirmed_risks,
+        }
         return RestoreParameters.load({**values, "queues": [[self.vhost, self.name]]})
 
 
@@ -84,7 +91,6 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
     access = Restore.access
     required_capability = "archive"
     parameter_model = RestoreQueueParameters
-    irreversible = True
 
     def target(self, params: RestoreQueueParameters) -> str:
         return queue_name(params.vhost, params.name)
@@ -127,7 +133,12 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
         risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.archived_log.key)])
-        return Plan(lines, warnings, {"at": point.moment}, params, risks=risks)
+        risks += import_risks(cluster, source.definitions(cluster).creatable)
+        effects = [
+            Effect("restore", "message", params.vhost, params.name, Count.estimated(params.messages)),
+            *risks,
+        ]
+        return Plan(lines, warnings, {"at": point.moment}, params, effects=effects)
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: RestoreQueueParameters

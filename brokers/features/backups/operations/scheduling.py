@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final
 
@@ -14,6 +14,8 @@ from brokers import models
 from brokers.adapters.control.logs import ArchiveConfig
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.backup_storage.store import Store
+from brokers.domain.counts import UNKNOWN
+from brokers.domain.effects import Effect
 from brokers.features.backups.archive import runner
 from brokers.features.backups.deletion import expired
 from brokers.framework.operations.base import WRITES_CLUSTER, OperationType, Plan, PreconditionFailed, Report
@@ -85,7 +87,6 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
     title = gettext_lazy("Set backup schedule")
     access = WRITES_CLUSTER
     parameter_model = BackupScheduleParameters
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: BackupScheduleParameters
@@ -94,7 +95,9 @@ class SetBackupSchedule(OperationType[BackupScheduleParameters]):
         basis = schedule_values(before)
         _check_limits(after, SCHEDULE_LIMITS)
         resolved = params.replace(**schedule_values(after), cluster=row.slug)
-        return Plan(tuple(_schedule_lines(after)), tuple(schedule_warnings(row, params)), basis, resolved)
+        warnings = tuple(schedule_warnings(row, params))
+        effects = _setting_effects(warnings)
+        return Plan(tuple(_schedule_lines(after)), warnings, basis, resolved, effects=effects)
 
     def run(self, cluster: Cluster, params: BackupScheduleParameters, report: Report) -> dict[str, Any]:
         row = models.Cluster.objects.get(slug=params.cluster)
@@ -251,7 +254,6 @@ class SetArchive(OperationType[ArchiveParameters]):
     title = gettext_lazy("Set archive")
     access = WRITES_CLUSTER
     parameter_model = ArchiveParameters
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ArchiveParameters
@@ -272,9 +274,9 @@ class SetArchive(OperationType[ArchiveParameters]):
         _check_limits(resolved, ARCHIVE_LIMITS)
         if resolved.enabled:
             cluster.logs()  # raises if the cluster has no logs to archive
-        return Plan(
-            tuple(_archive_lines(current, resolved)), tuple(archive_warnings(row, resolved)), basis, resolved
-        )
+        warnings = tuple(archive_warnings(row, resolved))
+        effects = _setting_effects(warnings)
+        return Plan(tuple(_archive_lines(current, resolved)), warnings, basis, resolved, effects=effects)
 
     def run(self, cluster: Cluster, params: ArchiveParameters, report: Report) -> dict[str, Any]:
         row = models.Cluster.objects.get(slug=params.cluster)
@@ -337,3 +339,8 @@ def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]
         "Changes to all durable queues are archived continuously and retained for %(keep_days)s days. Busy "
         "queues get a new base snapshot every %(base_hours)s hours."
     ) % {"keep_days": f"{params.keep_days:,}", "base_hours": f"{params.base_hours:,}"}
+
+
+def _setting_effects(reductions: Sequence[str]) -> list[Effect]:
+    """Return the effects of new backup settings. Each warning about them describes a reduced protection."""
+    return [Effect("change", "schedule"), *([Effect("drop", "backup", count=UNKNOWN)] if reductions else ())]

@@ -25,6 +25,7 @@ from brokers.backup_storage.reader import BackupReader, regroup_blocks
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions, SourceKey
 from brokers.domain.definition_items import compare, format_items, is_own_cluster_id, items_of
+from brokers.domain.effects import Effect
 from brokers.domain.entries import BlockReader, MessageBlock
 from brokers.domain.errors import ClusterError
 from brokers.features.backups.message_loader import RestoreTarget, restore_messages
@@ -114,7 +115,8 @@ class VerifyBackup(BackgroundOperation[VerifyParameters]):
                 "messages in the backup."
             ),
         )
-        return Plan(lines, tuple(partial_warnings(manifest.read_failures)), params=params)
+        effects = [Effect("read", "backup", name=params.backup)]
+        return Plan(lines, tuple(partial_warnings(manifest.read_failures)), params=params, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[VerifyParameters]) -> Generator[Step, None, dict[str, Any]]:
         rows = models.Backup.objects.filter(name=job.params.backup)

@@ -26,7 +26,9 @@ from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
 from brokers.domain.content import Definitions
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import mask_definitions, without_link_resources
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.features.dead_letters.operations import (
     SelectionParameters,
@@ -122,6 +124,7 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
             {"until": resolved.until},
             resolved,
             filters=filters,
+            effects=[Effect("read", "message", *queue.key, Count.estimated(resolved.count))],
         )
 
     def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:

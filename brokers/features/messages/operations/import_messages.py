@@ -13,6 +13,8 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.queue_behavior import behavior_of
 from brokers.backup_storage.reader import BackupReader
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.types import Queue
 from brokers.features.backups.message_loader import RestoreCursor, RestoreTarget, restore_messages
 from brokers.features.backups.operations.restore_alterations import alterations_in_part, inspect_backup
@@ -36,15 +38,16 @@ from brokers.framework.operations.conservation import (
     compare_destination_depth,
     recount_length_limited_queues,
 )
-from brokers.framework.operations.parameters import Name, QueueParameters, TransferParameters
-from brokers.framework.operations.risks import Risk, risk_refusal, risks_of_alterations
+from brokers.framework.operations.destinations import refuse_remaining_risks
+from brokers.framework.operations.parameters import Name, QueueParameters
+from brokers.framework.operations.risks import allows_alteration, risk_refusal, risks_of_alterations
 from brokers.text import plurals
 from brokers.text.formatting import size
 from brokers.text.translatable import format_plural, gettext_lazy
 from brokers.text.translatable import gettext as _
 
 
-class ImportParameters(TransferParameters, QueueParameters):
+class ImportParameters(QueueParameters):
     upload: Name = Field(description="ID of the export file that was uploaded for this queue.")
 
 
@@ -82,10 +85,12 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
         warnings = []
         if queue.consumers:
             warnings.append(_("The queue has consumers, which will receive the messages immediately."))
-        risks: tuple[Risk, ...] = ()
-        if publisher is not None:
-            risks = risks_of_alterations(inspect_backup(publisher, upload, [target])[0])
-        return Plan(lines, tuple(warnings), {"upload": params.upload}, params, risks=risks)
+        alterations, is_complete = inspect_backup(publisher, upload, [target]) if publisher else ({}, True)
+        risks = risks_of_alterations(
+            alterations, covers_uninspected=not is_complete and allows_alteration(params)
+        )
+        effects = [Effect("republish", "message", *queue.key, Count.exact(target.saved.messages)), *risks]
+        return Plan(lines, tuple(warnings), {"upload": params.upload}, params, effects=effects)
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: ImportParameters
@@ -122,9 +127,12 @@ class ImportMessages(QueueOperation[ImportParameters], MessageTransfer[ImportPar
                 refuse_if(risk_refusal(risks_of_alterations(alterations), params))
             cursor["checked"] += 1
             yield Step(dict(cursor), 0, total, note=_("checking the upload"))
-        if "baseline" not in cursor:
-            row = models.Operation.objects.get(pk=job.pk).cluster
-            refuse_if(risk_refusal(self.assess_risks(row, cluster, params), params))
+        row = models.Operation.objects.get(pk=job.pk).cluster
+        if "baseline" in cursor:
+            [transfer] = self.transfers(row, cluster, params)
+            refuse_remaining_risks(transfer, cursor["written"], cursor["baseline"], job)
+        else:
+            refuse_if(risk_refusal(self.side_effects(row, cluster, params), params))
             cursor["baseline"] = baseline_of(cluster.recount(cluster.queue(params.vhost, params.name)))
             yield Step(dict(cursor), 0, total, note=_("checking the upload"))
         start = RestoreCursor(*cursor["at"])

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import QueueKey
 from brokers.framework.operations.base import (
@@ -22,6 +23,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import Internal, JsonObject, Name, VHostParameters
 from brokers.framework.operations.routing_access import has_routing_headers
+from brokers.framework.operations.side_effects import displacement_risks, reachable_queues
 from brokers.framework.permissions.authorization import Access
 from brokers.text.bodies.editable_body import encode_text, encoding_of
 from brokers.text.bodies.masking import MASK
@@ -53,7 +55,6 @@ class PublishMessage(OperationType[PublishParameters]):
 
     name: ClassVar[str] = "publish"
     title = gettext_lazy("Publish")
-    changes_replicated_data = True
     access = WRITES_QUEUES
     required_capability = "publish"
     parameter_model = PublishParameters
@@ -74,27 +75,37 @@ class PublishMessage(OperationType[PublishParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: PublishParameters
     ) -> Plan[PublishParameters]:
-        _encode_body(params)  # refuses text that the declared charset cannot encode
+        size = len(_encode_body(params))  # refuses text that the declared charset cannot encode
         if row.masking.rules and MASK in f"{params.routing_key} {params.payload} {params.properties}":
             raise PreconditionFailed(
                 _("The message contains %s. Enter the real values, or redrive or replay the original.") % MASK
             )
         if not params.exchange:
             refuse_if_mqtt(cluster.find_queue(params.vhost, params.routing_key))
+        effects = [Effect("create", "message", params.vhost, params.exchange or params.routing_key)]
         headers = params.properties.get("headers") or {}
         try:
             routed = cluster.topology().route(params.vhost, params.exchange, params.routing_key, headers)
         except TemporarilyUnavailable:
             raise
         except RequestRejected as error:  # the message can still be published
-            return Plan((), (_("The destination queues cannot be determined: %s.") % error,), {}, params)
+            names = reachable_queues(cluster, params.vhost, params.exchange)
+            effects += displacement_risks(cluster, params.vhost, names, 1, size)
+            return Plan(
+                (),
+                (_("The destination queues cannot be determined: %s.") % error,),
+                {},
+                params,
+                effects=effects,
+            )
         if routed.unroutable:
-            return Plan((), (_("This message is unroutable: no binding matches it."),), {}, params)
-        lines = (
-            _("The message will be routed to: %s.")
-            % _format_names([reached.queue for reached in routed.reached]),
-        )
-        return Plan(lines, (), {}, params)
+            return Plan(
+                (), (_("This message is unroutable: no binding matches it."),), {}, params, effects=effects
+            )
+        names = [reached.queue for reached in routed.reached]
+        effects += displacement_risks(cluster, params.vhost, names, 1, size)
+        lines = (_("The message will be routed to: %s.") % _format_names(names),)
+        return Plan(lines, (), {}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: PublishParameters, report: Report) -> dict[str, Any]:
         published = cluster.messages().publish(

@@ -16,6 +16,8 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories, HistoryLimits, HistorySources
 from brokers.adapters.interfaces.retained import Replay, ReplayTarget, Selection, SelectionResult
 from brokers.adapters.interfaces.topology import ResourceKind
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import (
     ClusterError,
     ClusterUnavailable,
@@ -54,7 +56,7 @@ from brokers.framework.operations.parameters import (
     NonNegativeInt,
     QueueParameters,
 )
-from brokers.framework.operations.risks import is_accepted, risks_of_alterations
+from brokers.framework.operations.risks import allows_alteration
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
@@ -92,9 +94,6 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
     access = WRITES_QUEUES
     parameter_model = KeepHistoryParameters
 
-    def is_destructive(self, params: KeepHistoryParameters) -> bool:
-        return not params.keep
-
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: KeepHistoryParameters
     ) -> Plan[KeepHistoryParameters]:
@@ -106,7 +105,17 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
             if limits is None:
                 raise PreconditionFailed(_("History is not enabled for this queue."))
             lines = (_("Stream %s and all messages in it will be deleted.") % histories.stream_name(queue),)
-            return Plan(lines, (_("These messages can no longer be replayed afterward."),), basis, params)
+            effects = [
+                Effect("delete", "queue", params.vhost, histories.stream_name(queue)),
+                Effect("delete", "message", params.vhost, histories.stream_name(queue), UNKNOWN),
+            ]
+            return Plan(
+                lines,
+                (_("These messages can no longer be replayed afterward."),),
+                basis,
+                params,
+                effects=effects,
+            )
         refuse_if(_history_validation_error(cluster.queue(*queue), limits, params))
         sources = histories.sources(queue)
         requested_limits = HistoryLimits(params.bytes, params.seconds)
@@ -115,6 +124,7 @@ class KeepHistory(QueueOperation[KeepHistoryParameters]):
             tuple(_history_warnings(params.name, sources)),
             {**basis, "sources": len(sources.included)},
             params,
+            effects=[Effect("create", "history", *queue)],
         )
 
     def run(self, cluster: Cluster, params: KeepHistoryParameters, report: Report) -> dict[str, Any]:
@@ -345,9 +355,12 @@ class ReplayOperation(QueueOperation[ReplayParameters], MessageTransfer[ReplayPa
                 _estimate_volume_by_queue(cluster, target, sample, matches.bytes), sample, origins
             )
         )
-        lines, risks = _replay_lines(matches, params), risks_of_alterations(matches.summary.alterations)
+        lines, risks = _replay_lines(matches, params), sample.alteration_risks(cluster, params)
         filters = tuple(_replay_filters(params))
-        return Plan(lines, warnings, basis, resolved, messages=matches.messages, risks=risks, filters=filters)
+        effects = [Effect("republish", "message", *queue.key, Count.exact(matches.count)), *risks]
+        return Plan(
+            lines, warnings, basis, resolved, messages=matches.messages, filters=filters, effects=effects
+        )
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: ReplayParameters
@@ -590,7 +603,7 @@ def replay_selection(params: ReplayParameters) -> Selection:
 def replay_target(params: ReplayParameters) -> ReplayTarget:
     """Return the queue or exchange to replay into, which defaults to the source queue."""
     vhost = params.to_vhost or params.vhost
-    target = ReplayTarget(vhost, allows_alteration=is_accepted("alteration", params))
+    target = ReplayTarget(vhost, allows_alteration=allows_alteration(params))
     if params.to_exchange is not None:
         return replace(target, exchange=params.to_exchange, key=params.to_key)
     return replace(target, queue=params.to_queue or params.name)

@@ -187,7 +187,6 @@ class DisableHistoryView(_HistoryOperationView):
 
     confirm_label = gettext_lazy("Disable history")
     title = gettext_lazy("Disable history for %s")
-    confirmation_kwarg = "name"
     fixed_params: ClassVar = {"keep": False}
 
 

@@ -9,6 +9,7 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import count_messages
 from brokers.features.migration.definitions import select_items
 from brokers.features.migration.operations.prepare import MigrationOperation, get_destination
@@ -22,15 +23,15 @@ from brokers.features.migration.verification import (
 from brokers.features.moves.execution import describe_incomplete_copies
 from brokers.framework.operations.base import Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
-from brokers.framework.operations.parameters import Internal, TransferParameters
-from brokers.framework.operations.risks import Risk, risk_refusal
+from brokers.framework.operations.parameters import Internal, Parameters
+from brokers.framework.operations.risks import risk_refusal
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, join_texts
 
 
-class FinishParameters(TransferParameters):
+class FinishParameters(Parameters):
     rabbitmq: Internal[str] = Field(default="", description="Slug of the RabbitMQ cluster.")
 
 
@@ -85,7 +86,7 @@ def _describe_obstacles(rabbitmq: Cluster) -> Iterator[str]:
     return describe_obstacles(rabbitmq, embedded_row().adapter(), vhosts, to_rabbitmq=False)
 
 
-def _describe_streams(rabbitmq: Cluster, params: FinishParameters) -> Iterator[str]:
+def _stream_risks(rabbitmq: Cluster, params: FinishParameters) -> Iterator[Effect]:
     state = MigrationState(models.Cluster.objects.get(slug=params.rabbitmq))
     return describe_stream_risks(rabbitmq, embedded_row().adapter(), state)
 
@@ -106,16 +107,20 @@ class FinishMigration(MigrationOperation[FinishParameters]):
         refuse_if(join_texts(" ", _describe_obstacles(cluster)))
         lines = (*comparison.lines(), _("After this step, the migration cannot be rolled back."))
         params = params.replace(rabbitmq=row.slug)
-        losses = (*comparison.describe_leftovers(is_temporary=False), *_describe_streams(cluster, params))
-        risks = tuple(Risk("loss", text) for text in losses)
-        return Plan(lines, tuple(comparison.warnings()), params=params, risks=risks)
+        risks = [
+            side_effect("drop", "leftovers", text)
+            for text in comparison.describe_leftovers(is_temporary=False)
+        ]
+        risks += _stream_risks(cluster, params)
+        effects = [Effect("interrupt", "site", name=row.slug), *risks]
+        return Plan(lines, tuple(comparison.warnings()), params=params, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[FinishParameters]) -> Generator[Step, None, dict[str, Any]]:
         comparison = Comparison(cluster, embedded_row().adapter())
         yield Step({}, note=_("Comparing the clusters"))
         leftovers = (
             *comparison.describe_leftovers(is_temporary=False),
-            *_describe_streams(cluster, job.params),
+            *(risk.text for risk in _stream_risks(cluster, job.params)),
         )
         return {"report": [*comparison.lines(), *leftovers, *comparison.warnings()]}
 
@@ -124,9 +129,7 @@ class FinishMigration(MigrationOperation[FinishParameters]):
     ) -> Iterator[str]:
         yield from _describe_obstacles(cluster)
         # A stream can have received messages since the plan.
-        if refusal := risk_refusal(
-            (Risk("loss", text) for text in _describe_streams(cluster, params)), params
-        ):
+        if refusal := risk_refusal(_stream_risks(cluster, params), params):
             yield refusal
 
     def summary(self, result: Mapping[str, Any]) -> str:

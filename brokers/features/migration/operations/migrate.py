@@ -15,7 +15,8 @@ from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
 from brokers.domain.counts import Count
-from brokers.domain.definition_items import Item, definitions_of, format_items
+from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
@@ -48,8 +49,9 @@ from brokers.framework.operations.conservation import (
     Transfer,
     compare_destination_depth,
 )
-from brokers.framework.operations.parameters import Internal, Name, TransferParameters
+from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.risks import is_accepted, risk_refusal
+from brokers.framework.operations.side_effects import policy_risks
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -61,7 +63,7 @@ LINK_SLICE_S: Final = 120.0
 """Time for which a transfer of links stays in one process. Another process would start its waits again."""
 
 
-class RollBackParameters(TransferParameters):
+class RollBackParameters(Parameters):
     vhost: Name = Field(default="", description="Virtual host. Default: all whose migration was started.")
     vhosts: Internal[list[str]] = Field(
         default=[], description="The virtual host, and those that links connect with it."
@@ -78,6 +80,11 @@ AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
 
 def _format_sorted(names: Iterable[str]) -> str:
     return format_names(sorted(set(names)))
+
+
+def _overflow_risk(queue: Queue) -> Effect:
+    text = _("Messages are moved into %s even if it has reached its length limit.")
+    return side_effect("drop", "max-length", text % queue_name(*queue.key), queue.key)
 
 
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
@@ -156,12 +163,24 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
+        risks += policy_risks(new, extract_policies(absent))
+        # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
+        if "loss" in params.accept_risks and all(
+            risk.action != "drop" for risk in (*risks, *self.side_effects(row, old, params))
+        ):
+            behaviors = new.topology().behaviors(queues)
+            risks += [_overflow_risk(queue) for queue in queues if behaviors[queue.key].is_bounded]
+        effects = [
+            *(Effect("move", "vhost", vhost, vhost) for vhost in vhosts),
+            Effect("move", "message", count=count_messages(queues)),
+            *risks,
+        ]
         return Plan(
             tuple(line % values for line in lines),
             (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
-            risks=tuple(risks),
+            effects=effects,
         )
 
     def _warnings(self, views: Sequence[VHostView], clients: Sequence[Connection]) -> Iterator[str]:
@@ -242,7 +261,9 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                     "new": new.snapshot().queues,
                 }
                 for bridge in bridges:
-                    bridge.poll(queues, phase, accepts_loss=is_accepted("loss", params))
+                    bridge.poll(
+                        queues, phase, may_overflow=lambda queue: is_accepted(_overflow_risk(queue), params)
+                    )
                 progress.observe(
                     left=sum(bridge.remaining for bridge in bridges),
                     consumers=sum(bridge.consumers for bridge in bridges) + (not is_ending),

@@ -9,7 +9,9 @@ from pydantic import Field
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.definition_items import SECTIONS, definitions_of, format_items
+from brokers.domain.counts import Count
+from brokers.domain.definition_items import SECTIONS, definitions_of, extract_policies, format_items
+from brokers.domain.effects import Effect
 from brokers.features.migration.assessment import Assessment
 from brokers.features.migration.definitions import absent_items, missing_definitions
 from brokers.features.migration.state import PREPARE, MigrationState, embedded_row
@@ -23,6 +25,7 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.parameters import Internal, Names, P, Parameters
+from brokers.framework.operations.side_effects import policy_risks
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.text import plurals
 from brokers.text.translatable import gettext as _
@@ -36,7 +39,6 @@ class MigrationOperation(BackgroundOperation[P]):
     """An operation on a RabbitMQ cluster that also administers the embedded cluster."""
 
     access = ADMINISTERS_CLUSTER
-    irreversible = True
     unit = ""
 
     def extra_access(self, row: models.Cluster, params: P) -> Iterator[Access]:
@@ -98,12 +100,17 @@ class PrepareMigration(MigrationOperation[PrepareParameters]):
             ),
             *(finding.describe() for finding in assessment.at_level("ok")),
         ]
+        effects = [
+            Effect("create", "vhost", count=Count.estimated(len(assessment.vhosts))),
+            *policy_risks(get_destination(row), extract_policies(assessment.absent)),
+        ]
         return Plan(
             tuple(lines),
             (*blockers, *differences) if params.ignore_blockers else tuple(differences),
             basis={"vhosts": assessment.vhosts, "blockers": len(blockers)},
             params=params.replace(vhosts=assessment.vhosts, is_whole_cluster=not params.vhosts),
             refusal="" if params.ignore_blockers else join_texts(" ", blockers),
+            effects=effects,
         )
 
     def steps(self, cluster: Cluster, job: Job[PrepareParameters]) -> Generator[Step, None, dict[str, Any]]:

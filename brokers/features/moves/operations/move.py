@@ -26,6 +26,7 @@ from brokers.domain.definition_items import (
     items_of,
     short_name,
 )
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected
 from brokers.domain.types import Queue, count_bytes, count_messages
 from brokers.features.moves.execution import (
@@ -77,8 +78,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
-from brokers.framework.operations.federation_risks import imported_federation_risks
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -153,7 +153,12 @@ def _with_inspection(
         % PREFETCH,
         *describe_inspection(link.source, contents),
     ]
-    risks = [*plan.risks, *alteration_risks(link.source, queues, contents, lossy_publishers(link))]
+    moved = [Effect("move", "message", *queue.key, queue.message_count) for queue in queues]
+    effects = [
+        *plan.effects,
+        *moved,
+        *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
+    ]
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
             _(
@@ -166,13 +171,14 @@ def _with_inspection(
                 "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
                 "MQTT 5 would lose properties. Accept this risk if all publishers use AMQP 0-9-1."
             )
-            risks.append(Risk("alteration", text % format_names(names)))
+            text %= format_names(names)
+            effects += [side_effect("alter", "amqp-0-9-1", text, (link.source_vhost, name)) for name in names]
     return replace(
         plan,
         lines=(*plan.lines, *lines),
         warnings=(*plan.warnings, *stream_warnings(queues)),
         params=plan.params.replace(contents=contents),
-        risks=tuple(risks),
+        effects=effects,
     )
 
 
@@ -254,7 +260,10 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         ]
         basis = {"queue": sorted(spec.arguments), "there": spec.existing is not None}
         warnings = tuple(spec.warnings(queue, target_cluster.topology()))
-        return _with_inspection(Plan(tuple(lines), warnings, basis, resolved), row, link, [queue])
+        effects = [Effect("change" if spec.existing else "create", "queue", resolved.to_vhost, queue.name)]
+        return _with_inspection(
+            Plan(tuple(lines), warnings, basis, resolved, effects=effects), row, link, [queue]
+        )
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
@@ -384,8 +393,9 @@ class MoveVHost(Move[MoveParameters]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = imported_federation_risks(link.target, missing)
-        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, risks=risks)
+        risks = import_risks(link.target, missing)
+        effects = [Effect("move", "vhost", vhost, vhost), *risks]
+        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:

@@ -28,6 +28,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRou
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
@@ -71,7 +72,8 @@ from brokers.framework.operations.conservation import (
     exceeded_limit,
     preflight,
 )
-from brokers.framework.operations.risks import Risk, risk_refusal
+from brokers.framework.operations.risks import risk_refusal
+from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.text import plurals
 from brokers.text.formatting import duration
@@ -237,8 +239,19 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                     _("The conversion preserves that message, but cannot check the queue's priorities.")
                 )
         planned = params.replace(queues=basis["queues"], contents=contents)
-        risks = tuple(_alteration_risks(cluster, moving, contents))
-        return Plan(tuple(lines), tuple(warnings), basis, planned, risks=risks)
+        risks = _alteration_risks(cluster, moving, contents)
+        effects = [
+            *(Effect("change", "queue", vhost, name) for _vhost, name in basis["queues"]),
+            *disconnection_effects(known.values()),
+            *risks,
+        ]
+        return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
+
+    def remaining_effects(
+        self, row: models.Cluster, cluster: Cluster, job: Job[ConvertToQuorumParameters]
+    ) -> Iterable[Effect]:
+        vhost = job.params.queues[0][0]
+        return disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost == vhost)
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: ConvertToQuorumParameters
@@ -590,7 +603,7 @@ def _refuse_unconvertible(cluster: Cluster, contents: Mapping[str, InspectionRes
 
 def _alteration_risks(
     cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
-) -> Iterator[Risk]:
+) -> Iterator[Effect]:
     shovels = cluster.shovels()
     if not queues or shovels.supports_local():
         return
@@ -600,7 +613,7 @@ def _alteration_risks(
             text = _(
                 "%s: a transfer over AMQP 0-9-1 removes the user_id property. Let consumers empty the queue first."
             )
-            yield Risk("alteration", text % queue_name(*queue.key))
+            yield side_effect("alter", "user_id", text % queue_name(*queue.key), queue.key)
 
 
 def _convert(

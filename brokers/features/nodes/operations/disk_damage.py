@@ -14,6 +14,8 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import LostRecord
 from brokers.domain.content import SourceKey
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -26,7 +28,6 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import ELECTION_TIMEOUT_S, require_node
 from brokers.framework.operations.parameters import NodeParameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.risks import Risk
 from brokers.framework.permissions.authorization import Access
 from brokers.text.formatting import format_utc
 from brokers.text.naming import queue_name
@@ -55,7 +56,7 @@ class ScanDisk(OperationType[NodeParameters]):
             _("%s will verify the checksums of its log and snapshots, at a limited rate.") % params.node,
             _("Damaged records are repaired from other replicas. A queue without an intact copy is fenced."),
         )
-        return Plan(lines, params=params)
+        return Plan(lines, params=params, effects=[Effect("read", "node", name=params.node)])
 
     def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
         previous_scan_at = require_node(cluster.status(), params.node).scan_finished_at
@@ -93,7 +94,6 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     access = WRITES_QUEUES
     required_capability = "repair_disk"
     parameter_model = SalvageParameters
-    irreversible = True
     verify_timeout_s = ELECTION_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SalvageParameters) -> Iterator[Access]:
@@ -161,11 +161,13 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
     )
     if sum(record.messages or 0 for record in preview.records) < preview.lost_messages:
         warnings.append(_("Only the first %d lost log entries are listed.") % len(preview.records))
-    risks = [Risk("loss", _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values)]
+    text = _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values
+    risks = [side_effect("drop", "damage", text, params.source, Count.estimated(preview.lost_messages))]
     if not preview.is_exact:
-        risks.append(Risk("duplication", _("Acknowledged messages may be delivered again.")))
+        risks.append(side_effect("duplicate", "damage", _("Acknowledged messages may be delivered again.")))
     basis = {"lost": preview.lost_messages, "unreachable": list(preview.unreachable)}
-    return Plan(lines, tuple(warnings), basis, params, risks=tuple(risks))
+    effects = [Effect("restore", "replica", params.vhost, params.name), *risks]
+    return Plan(lines, tuple(warnings), basis, params, effects=effects)
 
 
 def _format_loss(count: int, is_exact: bool) -> str:

@@ -13,6 +13,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Balance
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.types import Queue, Replica
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
@@ -106,7 +108,8 @@ class Failover(QueueOperation[FailoverParameters]):
             )
         if down := [replica.node for replica in queue.replicas if replica.role == "down"]:
             warnings.append(_("%s is down, so the queue has no spare replica.") % ", ".join(down))
-        return Plan(tuple(lines), tuple(warnings), basis, params.replace(target=target.node))
+        effects = [Effect("move", "leader", *queue.key)]
+        return Plan(tuple(lines), tuple(warnings), basis, params.replace(target=target.node), effects=effects)
 
     def run(self, cluster: Cluster, params: FailoverParameters, report: Report) -> dict[str, Any]:
         report(10, _("transferring leadership to %s") % params.target)
@@ -224,7 +227,7 @@ class Rebalance(BackgroundOperation[Parameters]):
             ),
             _("You can pause or cancel the operation. Completed transfers are not reverted."),
         ]
-        return Plan(tuple(lines))
+        return Plan(tuple(lines), effects=[Effect("move", "leader", count=Count.estimated(count))])
 
     def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
         nodes, moved, idle = cluster.node_control(), int(job.cursor.get("moved", 0)), 0
@@ -305,7 +308,7 @@ class SetAutoRebalance(OperationType[AutoRebalanceParameters]):
                 _("Use Rebalance to redistribute them manually."),
             ]
         )
-        return Plan(tuple(lines), (), {"on": is_enabled}, params)
+        return Plan(tuple(lines), (), {"on": is_enabled}, params, effects=[Effect("change", "cluster")])
 
     def run(self, cluster: Cluster, params: AutoRebalanceParameters, report: Report) -> dict[str, Any]:
         cluster.node_control().set_automatic_balance(params.enabled)

@@ -12,6 +12,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
+from brokers.domain.effects import Effect
 from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.domain.types import ClusterUpdate, Node
 from brokers.framework.operations.base import (
@@ -42,6 +43,7 @@ from brokers.framework.operations.cluster_checks import (
     unavailable_queue_warnings,
 )
 from brokers.framework.operations.parameters import Internal, NodeParameters
+from brokers.framework.operations.side_effects import disconnection_effects, node_loss_effects
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
@@ -82,7 +84,13 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             tuple(_drain_warnings(snapshot, name, stops_replicas)),
             {"state": node.state},
             resolved,
+            effects=[Effect("pause", "node", name=name)],
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
+    ) -> Iterable[Effect]:
+        return disconnection_effects(cluster.snapshot().queues, params.node) if params.clients else ()
 
     def steps(self, cluster: Cluster, job: Job[DrainNodeParameters]) -> Generator[Step, None, dict[str, Any]]:
         nodes, name, clients = cluster.node_control(), job.params.node, job.params.clients
@@ -160,7 +168,8 @@ class ReturnNodeToService(OperationType[NodeParameters]):
         warnings = []
         if not node.running:
             warnings.append(_("%s is not running. The change takes effect when it starts.") % name)
-        return Plan(tuple(lines), tuple(warnings), {"state": node.state}, params)
+        effects = [Effect("resume", "node", name=name)]
+        return Plan(tuple(lines), tuple(warnings), {"state": node.state}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
         cluster.node_control().undrain(params.node)
@@ -305,7 +314,6 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     parameter_model = NodeProcessParameters
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
-    irreversible = True
     unit: ClassVar[str] = ""
 
     def plan(
@@ -327,6 +335,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             tuple(_restart_warnings(snapshot, name)),
             {"pid": node.pid},
             params.replace(pid=node.pid),
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
         )
 
     def steps(
@@ -408,7 +417,6 @@ class KillNode(OperationType[NodeProcessParameters]):
     parameter_model = NodeProcessParameters
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
@@ -422,6 +430,7 @@ class KillNode(OperationType[NodeProcessParameters]):
             tuple(_kill_warnings(process, snapshot)),
             basis,
             params.replace(pid=process.pid),
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
         )
 
     def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> dict[str, Any]:

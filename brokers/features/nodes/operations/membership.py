@@ -20,6 +20,7 @@ from brokers.adapters.fault_domains import (
     target_replica_count,
 )
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.effects import Action, Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.generators import map_yields
@@ -56,6 +57,7 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
+from brokers.framework.operations.side_effects import node_loss_effects
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
@@ -78,10 +80,6 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def is_destructive(self, params: ChangeReplicasParameters) -> bool:
-        """Return whether a replica is removed without a replacement."""
-        return bool(params.remove) and not params.add
-
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ChangeReplicasParameters
     ) -> Plan[ChangeReplicasParameters]:
@@ -91,11 +89,13 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
         refuse_if(_replica_refusal(snapshot, queue, resolved.add, resolved.remove))
         refuse_if(cluster.unsupported_capabilities_for(queue).get("change_replicas", ""))
         transfers_leadership = row.kind != models.Cluster.Kind.RABBITMQ
+        action: Action = "create" if not resolved.remove else "move" if resolved.add else "delete"
         return Plan(
             tuple(_replica_lines(queue, resolved.add, resolved.remove, transfers_leadership)),
             tuple(_replica_warnings(snapshot, queue, resolved.add, resolved.remove)),
             basis,
             resolved,
+            effects=[Effect(action, "replica", *queue.key)],
         )
 
     def steps(
@@ -296,7 +296,10 @@ class AddNode(BackgroundOperation[MembershipParameters]):
                     "Consider adding two."
                 )
             )
-        return Plan(tuple(lines), tuple(warnings), basis, params.replace(nodes=basis["nodes"]))
+        effects = [Effect("create", "node")]
+        return Plan(
+            tuple(lines), tuple(warnings), basis, params.replace(nodes=basis["nodes"]), effects=effects
+        )
 
     def steps(
         self, cluster: Cluster, job: Job[MembershipParameters]
@@ -338,7 +341,6 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     required_capability = "change_nodes"
     parameter_model = NodeParameters
     target_template = "{node}"
-    irreversible = True
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -358,7 +360,10 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
                     "helm upgrade instead."
                 )
             )
-        return Plan(tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params)
+        effects = [Effect("delete", "node", name=name), *node_loss_effects(snapshot.queues, name)]
+        return Plan(
+            tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params, effects=effects
+        )
 
     def steps(self, cluster: Cluster, job: Job[NodeParameters]) -> Generator[Step, None, dict[str, Any]]:
         name, moved, shrunk = job.params.node, job.cursor.get("moved", 0), job.cursor.get("shrunk", 0)
@@ -646,7 +651,8 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
             _("Each new replica catches up before an old one is removed."),
             _("Publishers and consumers are not affected, and no messages will be lost."),
         )
-        return Plan(lines, basis={"nodes": [node.name for node in snapshot.nodes]})
+        effects = [Effect("move", "replica", move.vhost, move.name) for move in moves]
+        return Plan(lines, basis={"nodes": [node.name for node in snapshot.nodes]}, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
         moved = job.cursor.get("moved", 0)
@@ -706,7 +712,6 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
     title = gettext_lazy("Keep one node per machine")
     access = WRITES_CLUSTER
     parameter_model = MembershipParameters
-    irreversible = True
     required_capability = "change_nodes"
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
@@ -730,8 +735,16 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
             _("Clients that know only the address of a removed node need another address."),
         )
         in_memory = [queue for name in names for queue in in_memory_queues(snapshot.queues, name)]
+        effects = [
+            *(Effect("delete", "node", name=name) for name in names),
+            *node_loss_effects(snapshot.queues, *names),
+        ]
         return Plan(
-            lines, (memory_warning(in_memory),) if in_memory else (), basis, params.replace(nodes=names)
+            lines,
+            (memory_warning(in_memory),) if in_memory else (),
+            basis,
+            params.replace(nodes=names),
+            effects=effects,
         )
 
     def steps(

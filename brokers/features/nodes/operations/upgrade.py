@@ -11,6 +11,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Nodes
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step, refuse_if
 from brokers.framework.operations.cluster_checks import (
@@ -86,7 +88,8 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
         )
         before = "" if version else next(iter(by_version))
         resolved = params.replace(before=before, machines=machines)
-        return Plan(lines, tuple(_warnings(snapshot, machines)), basis, resolved)
+        effects = [Effect("pause", "node", count=Count.exact(len(snapshot.nodes)))]
+        return Plan(lines, tuple(_warnings(snapshot, machines)), basis, resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[UpgradeParameters]) -> Generator[Step, None, dict[str, Any]]:
         machines: list[Machine] = job.params.machines

@@ -238,14 +238,12 @@ class RestartView(NodeOperationView):
 
     kind = RestartNode()
     title = gettext_lazy("Restart %s")
-    confirmation_kwarg = "node"
 
 
 class KillView(NodeOperationView):
     kind = KillNode()
     confirm_label = gettext_lazy("Kill and restart")
     title = gettext_lazy("Kill and restart %s")
-    confirmation_kwarg = "node"
 
 
 class ScanDiskView(NodeOperationView):
@@ -258,7 +256,6 @@ class RemoveNodeView(NodeOperationView):
     kind = RemoveNode()
     confirm_label = gettext_lazy("Remove node permanently")
     title = gettext_lazy("Remove %s from the cluster")
-    confirmation_kwarg = "node"
 
 
 class AllNodesOperationView(OperationView):

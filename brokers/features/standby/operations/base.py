@@ -16,7 +16,6 @@ class SiteOperation(OperationType[P]):
 
     access = ADMINISTERS_CLUSTER
     required_capability: ClassVar[Capability | None] = "standby"
-    irreversible = True
     verify_timeout_s = 30.0
 
 

@@ -11,6 +11,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.standby import MIN_MAX_LAG_S, SiteStatus
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import UNKNOWN
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.features.standby.operations.base import SiteOperation, require_other_site, require_primary
 from brokers.features.standby.status import describe_site
@@ -87,7 +89,7 @@ class InviteStandby(SiteOperation[PairingParameters]):
             )
             warnings += filter(None, [_detach_blocker(status)])
         lines = (_("A one-time invitation is created and shown once."), _describe_max_lag(params.max_lag))
-        return Plan(lines, tuple(warnings), params=params)
+        return Plan(lines, tuple(warnings), params=params, effects=[Effect("change", "site")])
 
     def run(self, cluster: Cluster, params: PairingParameters, report: Report) -> dict[str, Any]:
         return dict(cluster.standby().invite(params.max_lag, params.addresses))
@@ -113,7 +115,7 @@ class FollowPrimary(SiteOperation[FollowParameters]):
         status = cluster.standby().status()
         if status.role == "fenced":
             line = _("This site is paired again. It stays fenced, and keeps its messages until it rejoins.")
-            return Plan((line,), params=params)
+            return Plan((line,), params=params, effects=[Effect("change", "site")])
         if status.other_site is not None:
             raise PreconditionFailed(_("This cluster already belongs to a pair of sites."))
         if any(queue.replicated for queue in cluster.snapshot().application_queues):
@@ -128,7 +130,12 @@ class FollowPrimary(SiteOperation[FollowParameters]):
         warning = _(
             "The primary's virtual hosts, users, permissions and policies replace those of this cluster."
         )
-        return Plan(tuple(lines), (warning,), params=params)
+        effects = [
+            Effect("change", "site"),
+            Effect("drop", "vhost", count=UNKNOWN),
+            Effect("drop", "user", count=UNKNOWN),
+        ]
+        return Plan(tuple(lines), (warning,), params=params, effects=effects)
 
     def run(self, cluster: Cluster, params: FollowParameters, report: Report) -> dict[str, Any]:
         if params.invitation is None:
@@ -169,7 +176,10 @@ class SetMaxLag(SiteOperation[MaxLagParameters]):
         lines = [_describe_max_lag(params.max_lag)]
         if status.enforced_lag_s is not None and (params.max_lag or inf) > status.enforced_lag_s:
             lines.append(_describe_pending(status.enforced_lag_s))
-        return Plan(tuple(lines), tuple(filter(None, [_detach_blocker(status)])), params=params)
+        effects = [Effect("change", "site")]
+        return Plan(
+            tuple(lines), tuple(filter(None, [_detach_blocker(status)])), params=params, effects=effects
+        )
 
     def run(self, cluster: Cluster, params: MaxLagParameters, report: Report) -> dict[str, Any]:
         cluster.standby().set_max_lag(params.max_lag)
@@ -210,7 +220,8 @@ class ContinueAlone(SiteOperation[Parameters]):
             "Two active sites are possible: a promotion of %s would now create two active sites, and it may "
             "have been promoted already. Make sure that it is stopped, or agree with its operator."
         ) % describe_site(other)
-        return Plan((line,), (warning,), {"epoch": status.epoch}, params)
+        effects = [Effect("interrupt", "site")]
+        return Plan((line,), (warning,), {"epoch": status.epoch}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: Parameters, report: Report) -> dict[str, Any]:
         cluster.standby().continue_alone()
@@ -238,7 +249,8 @@ class DetachStandby(SiteOperation[Parameters]):
             "The replication to %s ends, and its credential and the lag limit are removed."
         ) % describe_site(other)
         warning = _("The other site retains its messages. If it is promoted, nothing will fence this site.")
-        return Plan((line,), (warning,), {"other_site": other.name}, params)
+        effects = [Effect("delete", "site", name=other.name)]
+        return Plan((line,), (warning,), {"other_site": other.name}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: Parameters, report: Report) -> dict[str, Any]:
         cluster.standby().detach()

@@ -11,6 +11,8 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.standby import SiteStatus
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.features.standby.operations.base import SiteOperation, require_other_site
 from brokers.features.standby.status import (
@@ -122,7 +124,17 @@ class Switchover(RoleChange[EpochParameters]):
                     status.transient_queues,
                 )
             )
-        return Plan(lines, tuple(warnings), {"epoch": status.epoch}, params.replace(epoch=status.epoch))
+        effects = [
+            Effect("interrupt", "site"),
+            Effect("drop", "queue", count=UNKNOWN if is_standby else Count.exact(status.transient_queues)),
+        ]
+        return Plan(
+            lines,
+            tuple(warnings),
+            {"epoch": status.epoch},
+            params.replace(epoch=status.epoch),
+            effects=effects,
+        )
 
     def steps(self, cluster: Cluster, job: Job[EpochParameters]) -> Generator[Step, None, dict[str, Any]]:
         standby, started_at = cluster.standby(), job.cursor.get("started_at")
@@ -221,7 +233,11 @@ class Promote(RoleChange[PromoteParameters]):
         basis = {"epoch": status.epoch, "promotable": status.promotable, "is_limited": wait_s is not None}
         epoch = status.epoch - (status.role == "promoting")  # A waiting promotion has already raised it.
         return Plan(
-            tuple(lines), tuple(warnings), basis, params.replace(epoch=epoch, needs_lease=wait_s is not None)
+            tuple(lines),
+            tuple(warnings),
+            basis,
+            params.replace(epoch=epoch, needs_lease=wait_s is not None),
+            effects=[Effect("interrupt", "site"), Effect("drop", "message", count=UNKNOWN)],
         )
 
     def steps(self, cluster: Cluster, job: Job[PromoteParameters]) -> Generator[Step, None, dict[str, Any]]:

@@ -19,6 +19,7 @@ from brokers.domain.definition_items import (
     format_items,
     items_of,
 )
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Queue
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut
@@ -79,7 +80,7 @@ class Rehearse(BackgroundOperation[Parameters]):
                 "The replication continues, and neither site is changed. The temporary cluster is then removed."
             ),
         )
-        return Plan(lines, params=params)
+        return Plan(lines, params=params, effects=[Effect("read", "site")])
 
     def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
         def step(done: int, note: str) -> Step:

@@ -17,6 +17,8 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import read_manifest
 from brokers.backup_storage.store import Store
 from brokers.domain.content import DELAYED, SourceKey
+from brokers.domain.counts import UNKNOWN
+from brokers.domain.effects import Effect, side_effect
 from brokers.features.backups.integrity import store_mismatch
 from brokers.features.backups.operations.backup import BackUp, BackUpParameters
 from brokers.features.backups.operations.verify import VerifyBackup, VerifyParameters
@@ -32,15 +34,14 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.parameters import Internal, JsonObject, TransferParameters
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.parameters import Internal, JsonObject, Parameters
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, join_texts
 
 
-class RejoinParameters(TransferParameters):
+class RejoinParameters(Parameters):
     epoch: Internal[int] = Field(default=0, description="Epoch of the former primary.")
     stranded: Internal[list[JsonObject]] = Field(default=[], description="Queues with stranded messages.")
     backup: Internal[str] = Field(default="", description="Name of the backup of the stranded messages.")
@@ -67,8 +68,15 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
         becomes_standby = _(
             "This site becomes the standby. Its queues and definitions are replaced with those of the active site."
         )
+        effects = [Effect("change", "site"), Effect("delete", "queue", count=UNKNOWN)]
         if not stranded:
-            return Plan((_("No messages are stranded on this site."), becomes_standby), (), basis, params)
+            return Plan(
+                (_("No messages are stranded on this site."), becomes_standby),
+                (),
+                basis,
+                params,
+                effects=effects,
+            )
         store = Store()
         name = (
             f"{row.slug}{models.Backup.STRANDED_MARKER}{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
@@ -89,8 +97,9 @@ class Rejoin(SiteOperation[RejoinParameters], BackgroundOperation[RejoinParamete
             "after a switchover."
         )
         warnings = () if Keys.load().encrypting else (key_warning,)
-        risks = (Risk("loss", mismatch),) if (mismatch := store_mismatch(store)) else ()
-        return Plan(lines, warnings, basis, params.replace(backup=name), risks=risks)
+        risks = [side_effect("drop", "store", mismatch)] if (mismatch := store_mismatch(store)) else []
+        effects = [*effects, Effect("create", "backup", name=name), *risks]
+        return Plan(lines, warnings, basis, params.replace(backup=name), effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[RejoinParameters]) -> Generator[Step, None, dict[str, Any]]:
         params, standby, cursor = job.params, cluster.standby(), dict(job.cursor)

@@ -92,7 +92,6 @@ class DeleteExchangeView(ExchangeOperationView):
     kind = DeleteExchange()
     title = gettext_lazy("Delete exchange %s")
     parent = ("exchanges",)
-    confirmation_kwarg = "name"
 
 
 class BindView(FormOperationView, ExchangeOperationView):
@@ -159,7 +158,6 @@ class UnbindQueueView(OperationView):
 
     kind = Unbind()
     parent = ("queue-setup", "vhost", "name")
-    confirmation_kwarg = "name"
     hidden_inputs = ("source", "routing_key", "arguments")
     verbatim_inputs = ("source", "routing_key")
     initial: ClassVar = {"source": "", "routing_key": ""}
@@ -254,7 +252,6 @@ class DeletePolicyView(OperationView):
     kind = DeletePolicy()
     title = gettext_lazy("Delete policy %s")
     parent = ("policies",)
-    confirmation_kwarg = "name"
     hidden_inputs = ("operator",)
 
 

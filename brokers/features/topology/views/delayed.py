@@ -84,4 +84,3 @@ class DiscardDelayedView(ReleaseDelayedView):
     kind = DiscardDelayed()
     confirm_label = gettext_lazy("Discard")
     title = gettext_lazy("Discard from %s")
-    confirmation_kwarg = "name"

@@ -1,0 +1,160 @@
+"""The indirect ways in which operations remove messages and queues, shared by all plans that can cause them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from brokers.adapters.compat.policies import policy_of
+from brokers.adapters.compat.rows import as_table
+from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
+from brokers.adapters.policy_effect import predict_losses
+from brokers.adapters.republishing import MessageSummary
+from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
+from brokers.domain.effects import Action, Effect, side_effect
+from brokers.domain.types import Queue
+from brokers.framework.operations.cluster_checks import format_names, format_queue_names, in_memory_queues
+from brokers.framework.operations.conservation import Transfer, overflow_risks, recount_length_limited_queues
+from brokers.framework.operations.destinations import (
+    Sample,
+    find_queues,
+    history_streams,
+    predict_routed_volumes,
+)
+from brokers.text.translatable import gettext as _
+from brokers.text.translatable import gettext_noop
+
+POLICY_LOSS_TEXTS: Final = {
+    "message-ttl": gettext_noop("Messages in %(queues)s will expire if they wait longer than the new TTL."),
+    "expires": gettext_noop(
+        "%(queues)s will be deleted with all messages once unused, possibly immediately."
+    ),
+    "retention": gettext_noop("Older messages will be deleted from the history of %(queues)s."),
+    "dead-letter-exchange": gettext_noop(
+        "Dead letters of %(queues)s lose their current route, and can be dropped."
+    ),
+}
+
+
+def policy_risks(
+    cluster: Cluster, added: Sequence[PolicyRow], removed: PolicyRow | None = None
+) -> Iterator[Effect]:
+    """Yield the losses in existing queues if the policies ``added`` are set and ``removed`` is deleted."""
+    if not (changed := [*added, *filter(None, [removed])]):
+        return
+    topology = cluster.topology()
+    matcher, before = topology.policy_matcher(), topology.policies()
+    key_of = attrgetter("vhost", "name", "operator")
+    replaced = set(map(key_of, changed))
+    after = [*(policy for policy in before if key_of(policy) not in replaced), *added]
+    predict = partial(predict_losses, matcher, before=before, after=after)
+    # Counting takes a request per queue, so it is done only where the count can matter.
+    affected = [
+        queue
+        for queue in cluster.snapshot().queues
+        if any(matcher.applies(policy, queue) is not False for policy in changed)
+        and predict(queue.without_counts())
+    ]
+    losses, has_fixed_ttl = defaultdict(list), topology.has_fixed_ttl()
+    for queue in cluster.recount_all(affected):
+        for key, count in predict(queue, has_fixed_ttl=has_fixed_ttl).items():
+            losses[key].append((queue, count))
+    for key, entries in losses.items():
+        text = POLICY_LOSS_TEXTS.get(key, "") or _(
+            "With this %(key)s, messages in %(queues)s can be dropped or dead-lettered."
+        )
+        text %= {"key": key, "queues": format_queue_names([queue for queue, _count in entries])}
+        for queue, count in entries:
+            yield Effect("drop", "history" if key == "retention" else "message", *queue.key, count, key, text)
+            if key == "expires":
+                yield Effect("drop", "queue", *queue.key, cause=key, text=text)
+
+
+def queue_deletions(queues: Iterable[Queue], action: Action = "delete") -> Iterator[Effect]:
+    for queue in queues:
+        yield Effect(action, "queue", *queue.key)
+        yield Effect(action, "message", *queue.key, queue.message_count)
+
+
+def disconnection_effects(queues: Iterable[Queue], *nodes: str) -> Iterator[Effect]:
+    """Yield the loss of the temporary ``queues`` that can end with the connections to ``nodes``, or to any node."""
+    for queue in queues:
+        is_owned = queue.exclusive and (not nodes or queue.leader in nodes)
+        is_consumed = queue.auto_delete and not queue.exclusive and queue.consumer_count.may_be_positive
+        if (is_owned or is_consumed) and not queue.is_internal:
+            yield from queue_deletions([queue], "drop")
+
+
+def node_loss_effects(queues: Sequence[Queue], *nodes: str) -> list[Effect]:
+    """Return the loss of the queues that do not survive a stop of ``nodes``."""
+    lost = [queue for node in nodes for queue in in_memory_queues(queues, node) if not queue.is_internal]
+    return list(dict.fromkeys((*queue_deletions(lost, "drop"), *disconnection_effects(queues, *nodes))))
+
+
+def reachable_queues(cluster: Cluster, vhost: str, exchange: str) -> list[str]:
+    """Return the queues that ``exchange`` can route to with any routing key."""
+    return list(predict_routed_volumes(cluster, vhost, exchange, Sample(1, MessageSummary())))
+
+
+def displacement_risks(
+    cluster: Cluster, vhost: str, names: Collection[str], messages: int | None = None, size: int | None = None
+) -> Iterator[Effect]:
+    """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``."""
+    queues = find_queues(cluster, vhost, set(names) - history_streams(cluster, vhost))
+    behaviors = cluster.topology().behaviors(queues)
+    for queue in recount_length_limited_queues(cluster, queues, behaviors):
+        yield from overflow_risks(Transfer(queue, behaviors[queue.key], messages, size))
+
+
+def forwarding_risks(
+    cluster: Cluster, vhost: str, exchange: str, messages: int | None = None
+) -> Iterator[Effect]:
+    """Yield the risks of sending stored messages to ``exchange`` without keeping a copy."""
+    if not (names := reachable_queues(cluster, vhost, exchange)):
+        yield side_effect(
+            "drop",
+            "unroutable",
+            _("No queue is bound to %s, so the messages are dropped.") % exchange,
+            (vhost, None),
+        )
+    yield from displacement_risks(cluster, vhost, names, messages)
+
+
+def federation_risks(
+    cluster: Cluster, policies: Sequence[PolicyRow] = (), parameters: Sequence[ParameterKey] = ()
+) -> list[Effect]:
+    """Return a risk of loss if a change deletes a link's backlog. See ``Topology.exchanges_losing_backlog``."""
+    if not (names := cluster.topology().exchanges_losing_backlog(policies, parameters)):
+        return []
+    text = _(
+        "This change can restart the links of these federated exchanges: %s. RabbitMQ then deletes their queues at "
+        "the upstreams (named federation: ...), including the messages. Stop the publishers there, and wait until "
+        "those queues are empty."
+    )
+    return [side_effect("drop", "federation", text % format_names(names), (None, name)) for name in names]
+
+
+def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
+    """Return the risks to existing queues and links of creating ``items``."""
+    policies, parameters = [], []
+    for item in items:
+        if item.section == "policies":
+            policies.append(policy_of({"pattern": "", **item.row}))
+        elif item.section == "parameters" and item["component"] == OPERATOR_POLICY:
+            policies.append(policy_of({"pattern": "", **as_table(item["value"]), **item.row}, operator=True))
+        elif item.section == "parameters":
+            parameters.append((item["component"], item["vhost"], item["name"]))
+    return [*policy_risks(cluster, policies), *federation_risks(cluster, policies, parameters)]
+
+
+def vhost_deletion_risks(cluster: Cluster, vhost: str) -> list[Effect]:
+    """Return the ``federation_risks`` of deleting the upstream sets of a virtual host together with it."""
+    # The name of a set is irrelevant. Most clusters have no federated exchange, and need no export.
+    risks = federation_risks(cluster, parameters=[(UPSTREAM_SET, vhost, "")])
+    items = items_of(cluster.content().definitions()[1], "parameters") if risks else ()
+    has_set = any((item["component"], item["vhost"]) == (UPSTREAM_SET, vhost) for item in items)
+    return risks if has_set else []
