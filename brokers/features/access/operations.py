@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 
 from pydantic import Field
@@ -11,7 +12,9 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.domain.counts import Count
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
+from brokers.adapters.listing import ALL, all_rows
+from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import MAX_BYTES, count_messages, sum_stored_bytes
@@ -226,10 +229,16 @@ class DeleteVHost(AccessOperation[VHostParameters]):
             _("This cannot be undone, except by restoring an earlier backup."),
             *unknown_count_warnings(queues),
         )
+        exchanges = all_rows(cluster.topology().exchanges, replace(ALL, vhost=name))
         basis = {"queues": sorted([queue.name, queue.group] for queue in queues)}
         effects = [
             Effect("delete", "vhost", name, name),
             *queue_deletions(queues),
+            *(
+                Effect("delete", "message", name, item.name, UNKNOWN)
+                for item in exchanges
+                if item.type == DELAYED_EXCHANGE_TYPE
+            ),
             *vhost_deletion_risks(cluster, name),
         ]
         return Plan(lines, warnings, basis, params, effects=effects)
@@ -259,10 +268,19 @@ def require_user(cluster: Cluster, name: str) -> User:
     return user
 
 
+def _temporary_queue_losses(cluster: Cluster, user: str, vhost: str | None = None) -> Iterator[Effect]:
+    """Yield the loss of the queues that can end if the broker closes or cancels the clients of ``user``."""
+    if vhosts := {
+        client.vhost for client in open_connections(cluster, user) if vhost in (None, client.vhost)
+    }:
+        yield from disconnection_effects(
+            queue for queue in cluster.snapshot().queues if queue.vhost in vhosts
+        )
+
+
 def _disconnection(cluster: Cluster, user: User) -> Iterator[Effect]:
     yield Effect("interrupt", "connection", count=Count.estimated(user.connections))
-    vhosts = {connection.vhost for connection in open_connections(cluster, user.name)}
-    yield from disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost in vhosts)
+    yield from _temporary_queue_losses(cluster, user.name)
 
 
 class UserParameters(Parameters):
@@ -310,6 +328,11 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
             params,
             effects=[Effect("change" if before else "create", "user", name=params.user)],
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: SetBrokerUserParameters
+    ) -> Iterable[Effect]:
+        return () if params.password is None else _temporary_queue_losses(cluster, params.user)
 
     def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> dict[str, Any]:
         administration, name = cluster.administration(), params.user
@@ -711,6 +734,8 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
             )
         basis = {"before": _patterns(before, PERMISSION_PATTERNS)}
         effects = [Effect("change", "permission", params.vhost, params.user)]
+        if before and before.read != params.read:
+            effects += _temporary_queue_losses(cluster, params.user, params.vhost)
         return Plan(tuple(lines), (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
@@ -741,9 +766,7 @@ class ClearPermission(AccessOperation[PermissionParameters]):
             raise NotFound(_("%(user)s has no permissions in %(vhost)s.") % dict(params))
         effects = [
             Effect("delete", "permission", params.vhost, params.user),
-            *disconnection_effects(
-                queue for queue in cluster.snapshot().queues if queue.vhost == params.vhost
-            ),
+            *_temporary_queue_losses(cluster, params.user, params.vhost),
         ]
         return Plan(
             (_("%(user)s will no longer be able to connect to virtual host %(vhost)s.") % dict(params),),

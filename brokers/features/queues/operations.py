@@ -46,7 +46,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.routing_access import forwards_messages
-from brokers.framework.operations.side_effects import queue_deletions
+from brokers.framework.operations.side_effects import auto_delete_effects, queue_deletions
 from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
@@ -261,6 +261,16 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
             resolved,
             effects=list(queue_deletions(queues)),
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: DeleteQueueParameters
+    ) -> Iterator[Effect]:
+        keys = set(queue_keys(params))
+        yield from auto_delete_effects(cluster, {vhost for vhost, _name in keys})
+        if histories := cluster.histories():
+            yield from (
+                Effect("delete", "history", *key) for key in histories.limits_by_queue() if key in keys
+            )
 
     def prepare_action(self, cluster: Cluster, params: DeleteQueueParameters) -> Action:
         topology, histories = cluster.topology(), cluster.histories()

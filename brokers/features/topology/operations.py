@@ -50,7 +50,13 @@ from brokers.framework.operations.parameters import (
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
-from brokers.framework.operations.side_effects import federation_risks, forwarding_risks, policy_risks
+from brokers.framework.operations.side_effects import (
+    auto_delete_effects,
+    displacement_risks,
+    federation_risks,
+    forwarding_risks,
+    policy_risks,
+)
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -234,6 +240,7 @@ class DeleteExchange(TopologyOperation[ExchangeParameters]):
         effects = [
             Effect("delete", "exchange", vhost, name),
             Effect("delete", "binding", vhost, count=Count.exact(bindings)),
+            *auto_delete_effects(cluster, [vhost]),
             *(risk for risk in federation_risks(cluster, policies) if risk.name == queue_name(vhost, name)),
         ]
         if (
@@ -307,6 +314,8 @@ class Bind(TopologyOperation[BindingParameters]):
             _("Messages that were published earlier are not affected."),
         ]
         effects = [Effect("create", "binding", params.vhost, params.source)]
+        if params.destination_type == "queue":
+            effects += displacement_risks(cluster, params.vhost, [params.destination], 1, 1)
         return Plan(tuple(lines), (), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:
@@ -351,8 +360,7 @@ class Unbind(TopologyOperation[BindingParameters]):
             else []
         )
         effects = [Effect("delete", "binding", params.vhost, params.source)]
-        if binding_count == 1 and cluster.topology().exchange(params.vhost, params.source).auto_delete:
-            effects.append(Effect("delete", "exchange", params.vhost, params.source))
+        effects += auto_delete_effects(cluster, [params.vhost])
         return Plan(tuple(lines), tuple(warnings), params.public_values(), params, effects=effects)
 
     def run(self, cluster: Cluster, params: BindingParameters, report: Report) -> dict[str, Any]:

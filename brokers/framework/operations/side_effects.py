@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -12,8 +13,10 @@ from brokers.adapters.compat.policies import policy_of
 from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
+from brokers.adapters.listing import ALL, all_rows
 from brokers.adapters.policy_effect import predict_losses
 from brokers.adapters.republishing import MessageSummary
+from brokers.domain.counts import UNKNOWN
 from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
 from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue
@@ -77,7 +80,15 @@ def policy_risks(
 def queue_deletions(queues: Iterable[Queue], action: Action = "delete") -> Iterator[Effect]:
     for queue in queues:
         yield Effect(action, "queue", *queue.key)
-        yield Effect(action, "message", *queue.key, queue.message_count)
+        count = queue.message_count
+        yield Effect(action, "message", *queue.key, count if count.known_part or count.is_zero else UNKNOWN)
+
+
+def auto_delete_effects(cluster: Cluster, vhosts: Iterable[str]) -> Iterator[Effect]:
+    """Yield the possible loss of auto-delete exchanges, which end with their last binding."""
+    for vhost in vhosts:
+        if any(row.auto_delete for row in all_rows(cluster.topology().exchanges, replace(ALL, vhost=vhost))):
+            yield Effect("drop", "exchange", vhost, count=UNKNOWN)
 
 
 def disconnection_effects(queues: Iterable[Queue], *nodes: str) -> Iterator[Effect]:
@@ -95,19 +106,38 @@ def node_loss_effects(queues: Sequence[Queue], *nodes: str) -> list[Effect]:
     return list(dict.fromkeys((*queue_deletions(lost, "drop"), *disconnection_effects(queues, *nodes))))
 
 
-def reachable_queues(cluster: Cluster, vhost: str, exchange: str) -> list[str]:
-    """Return the queues that ``exchange`` can route to with any routing key."""
-    return list(predict_routed_volumes(cluster, vhost, exchange, Sample(1, MessageSummary())))
+def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: str | None = None) -> list[str]:
+    """Return the queues that ``exchange`` can route to with the routing ``key``, or with any key."""
+    sample = Sample(1, MessageSummary())
+    sample = sample if key is None else sample.with_key(key)
+    return [] if exchange is None else list(predict_routed_volumes(cluster, vhost, exchange, sample))
 
 
 def displacement_risks(
-    cluster: Cluster, vhost: str, names: Collection[str], messages: int | None = None, size: int | None = None
+    cluster: Cluster,
+    vhost: str,
+    names: Iterable[str],
+    messages: int | None = None,
+    size: int | None = None,
+    *,
+    has_ttl: bool = False,
 ) -> Iterator[Effect]:
-    """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``."""
-    queues = find_queues(cluster, vhost, set(names) - history_streams(cluster, vhost))
-    behaviors = cluster.topology().behaviors(queues)
-    for queue in recount_length_limited_queues(cluster, queues, behaviors):
-        yield from overflow_risks(Transfer(queue, behaviors[queue.key], messages, size))
+    """Yield the risk that ``messages`` with ``size`` bytes push older ones out of the queues ``names``.
+
+    This includes the queues to which they are dead-lettered without a consumer's decision.
+    """
+    checked, reached = history_streams(cluster, vhost), set(names)
+    while queues := find_queues(cluster, vhost, sorted(reached - checked)):
+        checked |= reached
+        behaviors = cluster.topology().behaviors(queues)
+        for queue in recount_length_limited_queues(cluster, queues, behaviors):
+            risks = overflow_risks(Transfer(queue, behaviors[queue.key], messages, size))
+            yield from risks
+            settings = behaviors[queue.key].settings
+            if risks or has_ttl or settings.ttl is not None or settings.dead_letters_rejected_publishes:
+                reached.update(
+                    reachable_queues(cluster, vhost, settings.dead_letter_exchange, settings.dead_letter_key)
+                )
 
 
 def forwarding_risks(

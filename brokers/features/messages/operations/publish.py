@@ -83,14 +83,15 @@ class PublishMessage(OperationType[PublishParameters]):
         if not params.exchange:
             refuse_if_mqtt(cluster.find_queue(params.vhost, params.routing_key))
         effects = [Effect("create", "message", params.vhost, params.exchange or params.routing_key)]
+        has_ttl = "expiration" in params.properties
         headers = params.properties.get("headers") or {}
         try:
             routed = cluster.topology().route(params.vhost, params.exchange, params.routing_key, headers)
         except TemporarilyUnavailable:
             raise
         except RequestRejected as error:  # the message can still be published
-            names = reachable_queues(cluster, params.vhost, params.exchange)
-            effects += displacement_risks(cluster, params.vhost, names, 1, size)
+            names = reachable_queues(cluster, params.vhost, params.exchange, params.routing_key)
+            effects += displacement_risks(cluster, params.vhost, names, 1, size, has_ttl=has_ttl)
             return Plan(
                 (),
                 (_("The destination queues cannot be determined: %s.") % error,),
@@ -103,7 +104,7 @@ class PublishMessage(OperationType[PublishParameters]):
                 (), (_("This message is unroutable: no binding matches it."),), {}, params, effects=effects
             )
         names = [reached.queue for reached in routed.reached]
-        effects += displacement_risks(cluster, params.vhost, names, 1, size)
+        effects += displacement_risks(cluster, params.vhost, names, 1, size, has_ttl=has_ttl)
         lines = (_("The message will be routed to: %s.") % _format_names(names),)
         return Plan(lines, (), {}, params, effects=effects)
 
