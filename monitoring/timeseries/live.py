@@ -162,7 +162,10 @@ def queue_values(queue: Queue, node_count: int, draining: Container[str] = ()) -
 
 def has_backlog(queue: Queue) -> bool:
     """Return whether messages wait noticeably, in the queue or in the consumers' prefetch buffers."""
-    waiting = (queue.ready or 0) + max(0, (queue.unacked or 0) - (queue.consumers or 0))
+    if not (queue.ready or queue.unacked):
+        return False  # Either the queue is empty, or it is reported as lacking statistics.
+    prefetched = max(0, queue.unacked_count.known_part - queue.consumer_count.known_part)
+    waiting = queue.ready_count.known_part + prefetched
     is_old = bool(queue.ready) and (queue.oldest_age or 0.0) >= MIN_BACKLOG_S
     return is_old or waiting > MIN_BACKLOG_S * (consume_rate_of(queue) or 0.0)
 

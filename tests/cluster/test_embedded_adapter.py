@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from unittest.mock import patch
+
 import pika
 import pytest
 
@@ -9,10 +12,12 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.administration import Administration, PermissionRow, TopicPermissionRow
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import Query
-from brokers.domain.errors import NotFound, RequestRejected
-from brokers.domain.types import CONSOLE_VHOST
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
+from brokers.domain.types import CONSOLE_VHOST, Queue
 from tests.cluster.clients import channel_on
 from tests.cluster.harness import Cluster
+from tests.timeouts import until
 
 
 @pytest.fixture
@@ -254,3 +259,35 @@ def test_shared_administration_reports_the_nodes_errors_and_no_api_changes(adapt
     administration.set_policy(PolicyRow("p", "^none$", vhost="/", definition={"max-length": 1}))
     administration.delete_policy("/", "p")
     assert [event for event in adapter.clients().queue_events(0) if event.resource == "policy"] == []
+
+
+def test_many_queues_are_counted_exactly_with_few_calls(adapter: EmbeddedCluster) -> None:
+    queues = [Queue("/", adapter.topology().declare_queue("/", f"counted.{n}")) for n in range(30)]
+    until(lambda: all(queue.led for queue in adapter.snapshot().queues), "the queues have leaders")
+    for queue in queues:
+        adapter.messages().publish("/", "", queue.name, b"order")
+    with patch.object(adapter, "_call", wraps=adapter._call) as call:
+        counted = adapter.recount_all([*queues, Queue("/", "missing")])
+    assert [queue.message_count for queue in counted] == [Count.exact(1)] * 30 + [UNKNOWN]
+    assert call.call_count < len(queues)
+
+
+@pytest.mark.extended
+def test_only_confirmed_reads_need_a_majority(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "home", 3) as cluster:
+        adapter = EmbeddedCluster(cluster.start().config.home)
+        adapter.topology().declare_queue("/", "orders")
+        adapter.topology().declare_queue("/", "single", arguments={"x-quorum-initial-group-size": 1})
+        cluster.kill(cluster.leader("single"))
+        until(lambda: not adapter.queue_status("/", "single").led, "the queue has no leader")
+        assert adapter.queue("/", "single").message_count == UNKNOWN
+        until(lambda: adapter.queue("/", "orders").message_count.is_zero, "the other queue is counted")
+
+        cluster.kill(cluster.running()[0])
+        cluster.kill(last := cluster.running()[0])
+        cluster.start_node(last)
+        cluster.wait_for(lambda: cluster.snapshot(last), "the node responds")
+        assert len(adapter.status().nodes) == len(adapter.latest_snapshot().nodes) == 3
+        for read in (adapter.snapshot, lambda: adapter.find_queue("/", "orders")):
+            with pytest.raises(TemporarilyUnavailable):
+                read()

@@ -17,14 +17,16 @@ from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
+from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.definition_items import Item
+from brokers.domain.errors import TemporarilyUnavailable
 from brokers.features.backups import schedule
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.federation_risks import imported_federation_risks
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.management.common import run_operation
 from brokers.models import Cluster, Operation
-from tests.bench.rabbitmq import RabbitCluster, Release
+from tests.bench.rabbitmq import REFERENCE, RabbitCluster, Release
 from tests.timeouts import until
 
 
@@ -166,3 +168,43 @@ def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
         histories.sync_bindings()
         stream = (ResourceKind.QUEUE, "mqconsole-history-orders")
         assert cluster.topology().bindings("/", destination=stream).rows
+
+        assert cluster.has_queue(("/", "orders"))
+        assert cluster.recount(cluster.queue("/", "orders")).message_count == UNKNOWN
+        rabbit.stop_node(1)
+        until(lambda: sum(node.running for node in cluster.status().nodes) == 1, "the majority is lost")
+        if release is REFERENCE:
+            with pytest.raises(TemporarilyUnavailable):
+                cluster.snapshot()
+
+
+def test_a_stalled_quorum_queue_is_not_counted_as_empty(row: Cluster, rabbit: RabbitCluster) -> None:
+    cluster, name = row.adapter(), uuid4().hex
+    with open_channel(rabbit.ports[0]) as channel:
+        channel.queue_declare(name, durable=True, arguments={"x-queue-type": "quorum"})
+        channel.basic_publish("", name, b"order")
+        queue = cluster.queue("/", name)
+        assert cluster.recount(queue).ready_count == Count.exact(1)
+        rabbit.control(0, "eval", f"sys:suspend('%2F_{name}').")
+        try:
+            assert channel.queue_declare(name, passive=True).method.message_count == 0
+            assert cluster.recount(queue).message_count == cluster.count_ready(queue.key) == UNKNOWN
+        finally:
+            rabbit.control(0, "eval", f"sys:resume('%2F_{name}').")
+
+
+def test_dead_letters_that_wait_for_their_target_are_counted(row: Cluster, rabbit: RabbitCluster) -> None:
+    cluster, name = row.adapter(), uuid4().hex
+    arguments = {
+        "x-queue-type": "quorum",
+        "x-dead-letter-exchange": "missing",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-overflow": "reject-publish",
+        "x-message-ttl": 1,
+    }
+    with open_channel(rabbit.ports[0]) as channel:
+        channel.queue_declare(name, durable=True, arguments=arguments)
+        channel.basic_publish("", name, b"order")
+        until(lambda: (queue := cluster.queue("/", name)).messages and not queue.ready, "it has expired")
+        assert cluster.recount(cluster.queue("/", name)).message_count == Count.estimated(1)
+        channel.queue_delete(name)

@@ -220,7 +220,7 @@ def estimate_discards(queue: Queue, policy: Row, growth: float | None) -> dict[D
         return {}
     count = math.ceil(missing_rate * STATISTICS_INTERVAL_S)
     is_full = queue.ready >= FULL_RATIO * (queue.max_length or math.inf) or (
-        (queue.bytes or 0) >= FULL_RATIO * (queue.max_bytes or math.inf)
+        queue.byte_count.known_part >= FULL_RATIO * (queue.max_bytes or math.inf)
     )
     if is_full and queue.arguments.get("x-overflow", policy.get("overflow")) == "reject-publish":
         return {"refused": count}

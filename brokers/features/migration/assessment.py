@@ -141,7 +141,7 @@ class Assessment:
         return [finding for finding in self.findings if finding.level == level]
 
     @property
-    def counts(self) -> dict[str, int]:
+    def counts(self) -> dict[str, int | None]:
         return {
             "nodes": len(self._source.nodes),
             "vhosts": len(self.vhosts),

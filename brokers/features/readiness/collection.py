@@ -88,7 +88,8 @@ def _history_copy(adapter: Adapter, snapshot: ClusterUpdate) -> Copy:
         settings = behavior_of(queue, PolicyMatcher().definition(queue, applied)).settings
         # Retention counts from the publish, so an older or larger backlog is released when it is purged.
         return (
-            queue.byte_count.known_part < settings.retention_bytes
+            queue.byte_count.is_known
+            and queue.byte_count.known_part < settings.retention_bytes
             and 1000 * (queue.oldest_age or 0) < settings.retention
         )
 

@@ -32,6 +32,7 @@ from brokers.models import Cluster, Operation
 from brokers.system.environment import env
 from brokers.system.network import safe_http
 from brokers.text import plurals
+from brokers.text.formatting import number
 from brokers.text.naming import replace_unprintable
 
 BLOCKED_EXIT_STATUS: Final = 3
@@ -272,7 +273,7 @@ def _format_list(items: Iterable[str], indent: str = "  ", marker: str = "- ") -
 
 
 def format_assessment(assessment: Assessment) -> str:
-    counts = ", ".join(f"{name}: {count:,}" for name, count in assessment.counts.items())
+    counts = ", ".join(f"{name}: {number(count)}" for name, count in assessment.counts.items())
     lines = [f"RabbitMQ {assessment.version} ({counts})"]
     if assessment.unavailable_reason:
         lines.append("The embedded cluster is not running, so this compares RabbitMQ with its settings.")

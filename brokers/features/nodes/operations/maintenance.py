@@ -216,8 +216,10 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
         )
         yield _("Its replicas keep running as followers.")
     node = find_node(snapshot, name)
-    count = (node.connections if node else 0) or 0
-    if not count:
+    count = node.connections if node else None
+    if count is None:
+        yield _("Its number of client connections is unknown.")
+    elif not count:
         yield _("It has no client connections.")
     elif clients:
         yield format_plural(
@@ -370,8 +372,7 @@ def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:
         led,
         node=node.name,
     )
-    count = node.connections or 0
-    if count:
+    if count := node.connections:
         yield format_plural(
             "Its %(count)s connection will be closed with code 320. The client must reconnect, preferably "
             "to another node.",

@@ -567,7 +567,7 @@ def _membership_lines(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) -
         )
     if not hosted:
         yield _("It hosts no queue replicas.")
-    count = (node.connections if node else 0) or 0
+    count = node.connections if node else None
     yield _("It will then leave the cluster permanently and stop. Its data directory is not deleted.")
     if count:
         yield format_plural(

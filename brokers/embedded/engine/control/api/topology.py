@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Self, TypedDict
+from typing import Annotated, ClassVar, Final, Self, TypedDict
 
 from msgspec import Meta
 
@@ -54,6 +54,8 @@ MAX_COUNTED_QUEUES: Final = 200
 @declare("count_queues", "read")
 class CountQueues(Command[list[Row]]):
     """Return the queues among these Raft groups that the node leads, with their current counts."""
+
+    SINCE_FORMAT: ClassVar[int] = 18
 
     groups: Annotated[list[int], Meta(max_length=MAX_COUNTED_QUEUES)]
 
