@@ -14,6 +14,7 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers.domain.errors import ClusterError
+from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
 from monitoring import heartbeats
 from monitoring.alerts import evaluation
@@ -50,7 +51,7 @@ class AlertHarness:
 
     def _collect(self) -> None:
         try:
-            snapshot = self.row.adapter().snapshot()
+            snapshot = statistics_of(self.row).latest_snapshot()
         except ClusterError as error:
             poll_result = ClusterSample(connection_error=str(error))
         else:

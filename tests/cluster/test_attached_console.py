@@ -170,7 +170,7 @@ def test_the_nodes_page_restarts_a_node_but_cannot_add_one(installation: Install
         adapter = EmbeddedCluster(installation.console.home)
 
         def running_pids() -> set[int | None]:
-            return {node.pid for node in adapter.snapshot().nodes if node.running}
+            return {node.pid for node in adapter.status().nodes if node.running}
 
         before = running_pids()
         plan = re.search(r'name="fingerprint" value="(\w+)"', session.get(f"{path}node3/restart/"))

@@ -68,7 +68,7 @@ def leaders(adapter: EmbeddedCluster) -> Counter[str | None]:
 
 
 def states(adapter: EmbeddedCluster) -> dict[str, str]:
-    return {node.name: node.state for node in adapter.snapshot().nodes}
+    return {node.name: node.state for node in adapter.status().nodes}
 
 
 def metadata_voters(home: Path) -> set[str]:
@@ -106,7 +106,7 @@ def test_drain_undrain_and_rebalance_do_not_affect_clients(supervised: tuple[Emb
 
 def test_hung_node_is_killed_and_restarted(supervised: tuple[EmbeddedCluster, int]) -> None:
     adapter, _base = supervised
-    before = next(node.pid for node in adapter.snapshot().nodes if node.name == "node3")
+    before = next(node.pid for node in adapter.status().nodes if node.name == "node3")
     assert before is not None
     assert (
         "Restart it instead"
@@ -139,7 +139,7 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
 ) -> None:
     adapter, base = supervised
     with Publisher(base, OTHER_QUEUE) as publisher:
-        before = {node.name: node.pid for node in adapter.snapshot().nodes}
+        before = {node.name: node.pid for node in adapter.status().nodes}
         result = run_operation(adapter, "restart", node="node3")
         assert result["pid"] not in (None, before["node3"])
         added = run_operation(adapter, "add-node")["node"]
@@ -162,7 +162,7 @@ def test_nodes_restart_join_and_leave_while_a_client_publishes(
             "node2",
             "node3",
         }
-        assert {node.name for node in adapter.snapshot().nodes} == {"node1", "node2", "node3"}
+        assert {node.name for node in adapter.status().nodes} == {"node1", "node2", "node3"}
         wait_for(lambda: metadata_voters(home) == {"node1", "node2", "node3"}, "the node no longer votes")
         wait_for(lambda: not Path(f"/proc/{pid}").exists(), "the removed node's process has exited")
         assert ClusterConfig.load(home).next_free_id == 5

@@ -16,7 +16,7 @@ def test_a_drain_a_shutdown_and_a_kill_are_distinguished(cluster: Cluster) -> No
 
     def wait_for_status(status: str) -> None:
         def has_status() -> bool:
-            nodes = {node.name: node for node in adapter.snapshot().nodes}
+            nodes = {node.name: node for node in adapter.status().nodes}
             outages.observe(0.0, nodes)
             return nodes["node3"].status == status
 

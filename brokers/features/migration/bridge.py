@@ -192,15 +192,22 @@ class VHostBridge:
                 route = routes.setdefault(key, Route(key, name, history))
                 route.queues[side], route.name = queue, route.name if is_alias else name
         is_exact = phase.is_ending or len(routes) <= MAX_RECOUNTED_QUEUES
+        shovels, outdated = {}, []
         for route in routes.values():
             history = route.history
             shovel = next((side for side in OPPOSITE if self._shovel(route, side).name in started), None)
             had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
             is_unknown = any(queue.lacks_statistics or not queue.led for queue in route.queues.values())
             if (is_exact or is_unknown or shovel or history.shovel or had_shovel) and not route.is_stream:
-                for side, queue in route.queues.items():
-                    route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
-            history.observe(route.queues, shovel, phase.now)
+                outdated.append(route)
+            shovels[route.key] = shovel
+        for side, view in views.items():
+            present = [route for route in outdated if side in route.queues]
+            counted = self.clusters[side].recount_all([route.queues[side] for route in present])
+            for route, queue in zip(present, counted, strict=True):
+                route.queues[side] = view.queues[queue.name] = queue
+        for route in routes.values():
+            route.history.observe(route.queues, shovels[route.key], phase.now)
         self.histories = {key: route.history for key, route in routes.items()}
         return list(routes.values())
 

@@ -187,7 +187,9 @@ def recount_length_limited_queues(
 
     deadline = time.monotonic() + STATISTICS_TIMEOUT_S
     with cluster.batch():
-        queues = [cluster.recount(queue) if behaviors[queue.key].is_bounded else queue for queue in queues]
+        bounded = [queue for queue in queues if behaviors[queue.key].is_bounded]
+        counted = {queue.key: queue for queue in cluster.recount_all(bounded)}
+        queues = [counted.get(queue.key, queue) for queue in queues]
         while waits_for_sizes and any(map(lacks_size, queues)) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
             queues = [

@@ -122,7 +122,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
         self, cluster: Cluster, params: SalvageParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         is_damaged = cluster.node_control().queue_damage(params.source) is not None
-        if is_damaged or not (params.delayed or cluster.queue(params.vhost, params.name).led):
+        if is_damaged or not (params.delayed or cluster.queue_status(params.vhost, params.name).led):
             yield _("%s is still unavailable.") % self.target(params)
 
     def summary(self, result: Mapping[str, Any]) -> str:
