@@ -119,14 +119,11 @@ class DrillView(OperationView):
         return _("Failover drill of %s") % format_target(target.title)
 
     def confirmation_text(self, form: QueryDict) -> str:
-        """Require the names of the affected nodes, or of the cluster, for any fault but a leadership transfer."""
-        if form.get("fault", "transfer") == "transfer":
-            return ""
         if self.scope == "cluster":
             return self.cluster.slug
         try:
             target = self.parameters(form).drill_target
-            return ", ".join(target.nodes(self.cluster.adapter().snapshot()))
+            return ", ".join(target.nodes(self.cluster.adapter().status()))
         except (ValueError, ClusterError):
             return ""
 
@@ -135,7 +132,7 @@ class DrillView(OperationView):
         adapter, faults = self.cluster.adapter(), dict(FAULTS)
         if self.scope != "queue" or "kill_leader" in adapter.unsupported_capabilities:
             del faults["kill-leader"]
-        nodes = [node.name for node in adapter.snapshot().nodes]
+        nodes = [node.name for node in adapter.status().nodes]
         return {
             "faults": faults,
             "fault": form.get("fault", "transfer"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from math import inf
 from typing import Any, Final
@@ -138,11 +138,13 @@ class VHostBridge:
         for link in self.links.values():
             link.close()
         for cluster in self.clusters.values():
-            for queue in cluster.current_snapshot().queues:
+            for queue in cluster.snapshot().queues:
                 if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
                     delete_stand_in(cluster, queue, if_empty=True)
 
-    def poll(self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, accepts_loss: bool) -> None:
+    def poll(
+        self, queues: Mapping[Side, Collection[Queue]], phase: Phase, *, may_overflow: Callable[[Queue], bool]
+    ) -> None:
         """Update the definitions, the shovels and the progress. ``queues`` are those of each whole cluster."""
         views = {side: VHostView(self.clusters[side], self.vhost, queues[side]) for side in OPPOSITE}
         started = {name for link in self.links.values() for name in link.started()}
@@ -154,7 +156,7 @@ class VHostBridge:
             if side := route.source:
                 source, target = route.queues[side], route.queues[OPPOSITE[side]]
                 behavior = views[OPPOSITE[side]].behaviors[target.name]
-                if not (accepts_loss or route.is_stream):
+                if not (may_overflow(target) or route.is_stream):
                     route.max_messages = free_capacity(source, target, behavior)
                 # A shovel also keeps an idle copy from expiring.
                 is_urgent = STAND_IN_ARGUMENT in source.arguments or behavior.settings.expires is not None
@@ -192,15 +194,22 @@ class VHostBridge:
                 route = routes.setdefault(key, Route(key, name, history))
                 route.queues[side], route.name = queue, route.name if is_alias else name
         is_exact = phase.is_ending or len(routes) <= MAX_RECOUNTED_QUEUES
+        shovels, outdated = {}, []
         for route in routes.values():
             history = route.history
             shovel = next((side for side in OPPOSITE if self._shovel(route, side).name in started), None)
             had_shovel = phase.started_at < history.stopped_at > phase.now - STATISTICS_DELAY_S
-            is_unknown = any(queue.lacks_statistics for queue in route.queues.values())
+            is_unknown = any(queue.lacks_statistics or not queue.led for queue in route.queues.values())
             if (is_exact or is_unknown or shovel or history.shovel or had_shovel) and not route.is_stream:
-                for side, queue in route.queues.items():
-                    route.queues[side] = views[side].queues[queue.name] = self.clusters[side].recount(queue)
-            history.observe(route.queues, shovel, phase.now)
+                outdated.append(route)
+            shovels[route.key] = shovel
+        for side, view in views.items():
+            present = [route for route in outdated if side in route.queues]
+            counted = self.clusters[side].recount_all([route.queues[side] for route in present])
+            for route, queue in zip(present, counted, strict=True):
+                route.queues[side] = view.queues[queue.name] = queue
+        for route in routes.values():
+            route.history.observe(route.queues, shovels[route.key], phase.now)
         self.histories = {key: route.history for key, route in routes.items()}
         return list(routes.values())
 
@@ -305,7 +314,10 @@ class VHostBridge:
                 continue
             route.history.shovel, route.status = side, _("moving")
             if side == "old" and is_drained_by_migration(source) and not route.history.was_used:
-                counts = {"backlog": source.ready or 0, "destination": baseline_of(route.queues["new"])}
+                counts = {
+                    "backlog": source.ready_count.known_part,
+                    "destination": baseline_of(route.queues["new"]),
+                }
                 route.history.baseline = route.history.baseline or counts
 
     def _measure(self, routes: Sequence[Route], views: Mapping[Side, VHostView], phase: Phase) -> None:
@@ -317,7 +329,12 @@ class VHostBridge:
         for route in routes:
             history, old = route.history, route.queues.get("old")
             left: int | None = 0
-            is_copied = route.key in copies and self._shovel(route, "old").name in caught_up
+            # The shovel of a stream without a leader is idle, as if it had caught up.
+            is_copied = (
+                route.key in copies
+                and route.queues["old"].led
+                and self._shovel(route, "old").name in caught_up
+            )
             if not (is_copied and phase.is_ending):
                 history.stream_end = None
             elif history.stream_end is None:
@@ -329,7 +346,10 @@ class VHostBridge:
             if route.key in copies and not is_copied:
                 left, route.status = None, route.status or _("moving")
             elif old and (is_drained_by_migration(old) or STAND_IN_ARGUMENT in old.arguments):
-                left, history.backlog = old.messages, max(history.backlog, old.messages or 0)
+                left, history.backlog = (
+                    old.message_count.value,
+                    max(history.backlog, old.message_count.known_part),
+                )
                 self.consumers += history.has_consumers("old", phase.now)
                 self.activity += sum(old.counts.values())
             problem = history.failure or self.mirror.errors.get(route.name, "")

@@ -13,8 +13,10 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import Histories
 from brokers.adapters.interfaces.topology import ResourceKind
 from brokers.adapters.listing import Query
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_bytes, count_messages
 from brokers.framework.operations.base import (
     READS_QUEUES,
     WRITES_CLUSTER,
@@ -44,6 +46,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences
 from brokers.framework.operations.routing_access import forwards_messages
+from brokers.framework.operations.side_effects import auto_delete_effects, queue_deletions
 from brokers.framework.permissions.authorization import Access
 from brokers.text import plurals
 from brokers.text.formatting import size
@@ -67,7 +70,6 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
 
     name: ClassVar[str] = "declare-queue"
     title = gettext_lazy("Declare queue")
-    changes_replicated_data = True
     access = WRITES_CLUSTER
     required_capability = "change_topology"
     verify_timeout_s = METADATA_TIMEOUT_S
@@ -81,7 +83,8 @@ class DeclareQueue(QueueOperation[DeclareQueueParameters]):
         self, row: models.Cluster, cluster: Cluster, params: DeclareQueueParameters
     ) -> Plan[DeclareQueueParameters]:
         if cluster.find_queue(params.vhost, params.name) is None:
-            return Plan(tuple(_declare_lines(params)), (), {}, params)
+            effects = [Effect("create", "queue", params.vhost, params.name)]
+            return Plan(tuple(_declare_lines(params)), (), {}, params, effects=effects)
         raise RequestRejected(
             _("Queue %s already exists. Choose another name.") % queue_name(params.vhost, params.name)
         )
@@ -123,9 +126,7 @@ class Purge(BulkOperation[QueuesParameters]):
 
     name: ClassVar[str] = "purge"
     title = gettext_lazy("Purge")
-    changes_replicated_data = True
     parameter_model = QueuesParameters
-    irreversible = True
     required_capability = "change_topology"
     progress_message = gettext_lazy("purging %s")
 
@@ -141,8 +142,10 @@ class Purge(BulkOperation[QueuesParameters]):
             queues = [queue for queue in queues if queue.type != "stream"]
             resolved = params.with_queues([queue.key for queue in queues])
         queues = with_current_counts(cluster, queues)
+        ready_count = Count.total(queue.ready_count for queue in queues)
         ready, unacked = (
-            sum(getattr(queue, counter) or 0 for queue in queues) for counter in ("ready", "unacked")
+            ready_count.known_part,
+            Count.total(queue.unacked_count for queue in queues).known_part,
         )
         if not queues:
             raise PreconditionFailed(_("None of the selected queues exist anymore."))
@@ -180,7 +183,12 @@ class Purge(BulkOperation[QueuesParameters]):
         ]
         if streams:
             warnings.append(_("Streams cannot be purged and will be skipped: %s.") % describe_queues(streams))
-        return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved)
+        # Messages can arrive before the purge, so no count is exact.
+        effects = [
+            Effect("delete", "message", *queue.key, Count.estimated(queue.ready_count.value))
+            for queue in queues
+        ]
+        return Plan(tuple(lines), tuple(warnings), plan_basis(queues), resolved, effects=effects)
 
     def prepare_action(self, cluster: Cluster, params: QueuesParameters) -> Action:
         def purge(key: QueueKey) -> QueueActionResult:
@@ -192,8 +200,8 @@ class Purge(BulkOperation[QueuesParameters]):
     def check(self, cluster: Cluster, params: QueuesParameters, key: QueueKey, evidence: Any) -> str:
         # Messages can arrive at any time, so a queue need not be empty. The purge has failed if the queue holds as
         # many messages as before, or the broker removed none, and no publisher explains that.
-        ready = cluster.count_ready(key)
-        if not ready or evidence not in (0, ready) or cluster.queue(*key).publish_rate:
+        ready = cluster.count_ready(key).value
+        if ready == 0 or (ready and (evidence not in (None, 0, ready) or cluster.queue(*key).publish_rate)):
             return ""
         return _("%(queue)s still holds %(messages)s.") % {
             "queue": queue_name(*key),
@@ -229,9 +237,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
     name: ClassVar[str] = "delete-queue"
     title = gettext_lazy("Delete queue")
-    changes_replicated_data = True
     parameter_model = DeleteQueueParameters
-    irreversible = True
     required_capability = "change_topology"
     progress_message = gettext_lazy("deleting %s")
 
@@ -253,7 +259,18 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
             (*unknown_count_warnings(queues), *_delete_warnings(queues), *missing_queue_warnings(missing)),
             plan_basis(queues),
             resolved,
+            effects=list(queue_deletions(queues)),
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: DeleteQueueParameters
+    ) -> Iterator[Effect]:
+        keys = set(queue_keys(params))
+        yield from auto_delete_effects(cluster, {vhost for vhost, _name in keys})
+        if histories := cluster.histories():
+            yield from (
+                Effect("delete", "history", *key) for key in histories.limits_by_queue() if key in keys
+            )
 
     def prepare_action(self, cluster: Cluster, params: DeleteQueueParameters) -> Action:
         topology, histories = cluster.topology(), cluster.histories()
@@ -262,7 +279,12 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
         def delete(key: QueueKey) -> QueueActionResult:
             if_unused = params.if_unused
             if params.if_empty and not topology.if_empty_counts_unacked:
-                if cluster.queue(*key).unacked:
+                unacked = cluster.queue(*key).unacked_count
+                if not unacked.is_known:
+                    raise RequestRejected(
+                        _("The unacked messages of %s cannot be counted now.") % queue_name(*key)
+                    )
+                if unacked.may_be_positive:
                     raise RequestRejected(_("%s has unacked messages.") % queue_name(*key))
                 # The statistics are seconds old, so any consumer may hold messages.
                 if_unused = True
@@ -277,12 +299,16 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
     def check(self, cluster: Cluster, params: DeleteQueueParameters, key: QueueKey, evidence: Any) -> str:
         # A queue with fewer messages than were deleted is a new one that a client has declared since.
-        if not cluster.has_queue(key) or (cluster.count_ready(key) or 0) < evidence:
+        if not cluster.has_queue(key):
+            return ""
+        if evidence and (ready := cluster.count_ready(key)).is_known and ready.known_part < evidence:
             return ""
         return _("%s still exists, or a client has declared it again.") % queue_name(*key)
 
     def summary(self, result: Mapping[str, Any]) -> str:
         queues = format_plural("Deleted %(count)s queue", "Deleted %(count)s queues", result["done"])
+        if result["count"] is None:
+            return queues + "."
         messages = format_plural(
             "including %(count)s ready message.", "including %(count)s ready messages.", result["count"]
         )
@@ -290,8 +316,7 @@ class DeleteQueue(BulkOperation[DeleteQueueParameters]):
 
 
 def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
-    messages = sum(queue.messages or 0 for queue in queues)
-    if all(queue.messages is None for queue in queues):
+    if (messages := count_messages(queues).value) is None:
         yield _("%s will be deleted, including all messages.") % describe_queues(queues)
     else:
         yield ngettext(
@@ -324,8 +349,8 @@ def _delete_lines(cluster: Cluster, queues: Sequence[Queue]) -> Iterator[str]:
 
 def _total_size(queues: Sequence[Queue]) -> str:
     """Format the total size of the messages in ``queues``, or "size unknown" if the broker has not reported it."""
-    is_known = all(queue.bytes is not None for queue in queues if queue.messages)
-    return size(sum(queue.bytes or 0 for queue in queues)) if is_known else _("size unknown")
+    total = count_bytes(queues)
+    return size(total.value) if total.is_known else _("size unknown")
 
 
 def _has_history(histories: Histories, queues: Sequence[Queue]) -> bool:
@@ -353,7 +378,7 @@ def _delete_warnings(queues: Sequence[Queue]) -> Iterator[str]:
     queues = [queue for queue in queues if not queue.mqtt_role]
     if any(queue.consumers is None or queue.publish_rate is None for queue in queues):
         yield _("The broker's statistics are incomplete. Clients may be publishing or consuming right now.")
-    if consumers := sum(queue.consumers or 0 for queue in queues):
+    if consumers := sum(queue.consumer_count.known_part for queue in queues):
         yield format_plural(
             "%(count)s consumer will be canceled. Its client must handle the cancellation.",
             "%(count)s consumers will be canceled. Their clients must handle the cancellation.",
@@ -412,7 +437,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
                 _("Skipped because they have no eligible follower or are already led by the target: %s.")
                 % format_queue_names(skipped)
             )
-        return Plan(tuple(lines), tuple(warnings), basis, resolved)
+        effects = [Effect("move", "leader", *queue.key) for queue in moving]
+        return Plan(tuple(lines), tuple(warnings), basis, resolved, effects=effects)
 
     def prepare_action(self, cluster: Cluster, params: TransferLeadershipParameters) -> Action:
         def transfer(key: QueueKey) -> QueueActionResult:

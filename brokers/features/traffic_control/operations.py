@@ -11,6 +11,9 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.control.traffic_control import MAX_RATE, MIN_RATE
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.adapters.policy_effect import can_lose_while_waiting
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Capability, DeliveryGate, Queue, QueueKey
 from brokers.framework.operations.base import Plan, PreconditionFailed
 from brokers.framework.operations.bulk import (
@@ -65,7 +68,6 @@ Selection = TypeVar("Selection", bound=SelectionParameters)
 class TrafficControlOperation(BulkOperation[Selection]):
     """An operation on the deliveries of queues that are listed or that match a pattern."""
 
-    changes_replicated_data = True
     required_capability: ClassVar[Capability | None] = "control_traffic"
     verify_timeout_s = METADATA_TIMEOUT_S
 
@@ -111,6 +113,7 @@ class PauseQueues(TrafficControlOperation[PauseParameters]):
             plan_basis(queues),
             params.with_queues([queue.key for queue in queues]),
             filters=tuple(params.filters()),
+            effects=list(_pause_effects(cluster, queues, params)),
         )
 
     def with_requester(self, params: PauseParameters, username: str, reason: str) -> PauseParameters:
@@ -158,6 +161,17 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
         yield _("Backlog alerts are suspended. By default, a forgotten pause raises an alert after an hour.")
     else:
         yield _("Backlog alerts are suspended during the pause.")
+
+
+def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:
+    behaviors, text = cluster.topology().behaviors(queues), _("%s can drop messages while it is paused.")
+    for queue in queues:
+        yield Effect("pause", "queue", *queue.key)
+        behavior, duration_s = behaviors[queue.key], None if params.resume_rate else params.duration
+        if can_lose_while_waiting(behavior) and (
+            behavior.is_bounded or _can_expire(queue, behavior.ttl, duration_s)
+        ):
+            yield side_effect("drop", "delivery-paused", text % queue_name(*queue.key), queue.key)
 
 
 def _pause_warnings(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
@@ -215,6 +229,7 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
             plan_basis(queues),
             params.with_queues([queue.key for queue in queues]),
             filters=tuple(params.filters()),
+            effects=[Effect("resume", "queue", *queue.key) for queue in queues],
         )
 
     def prepare_action(self, cluster: Cluster, params: ResumeParameters) -> Action:
@@ -237,7 +252,9 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
             return _("The circuit breaker of %s is still open, or has opened again.") % queue_name(*key)
         # The broker removes the limit as soon as no message is ready, which can be before this check.
         rate = _gate_of(queue).resume_rate
-        has_ended = rate is None and (evidence == params.delivery_rate or not queue.ready)
+        has_ended = rate is None and (
+            evidence == params.delivery_rate or not queue.ready_count.may_be_positive
+        )
         if rate != params.delivery_rate and not has_ended:
             return _("%s does not have the requested rate limit.") % queue_name(*key)
         return ""
@@ -254,7 +271,7 @@ def _can_resume(queue: Queue, params: ResumeParameters) -> bool:
 def _resume_lines(queues: Sequence[Queue], params: ResumeParameters) -> Iterator[str]:
     yield _("Deliveries from %(queues)s will resume, with a backlog of %(messages)s.") % {
         "queues": describe_queues(queues),
-        "messages": plurals.messages(sum(queue.ready or 0 for queue in queues)),
+        "messages": plurals.messages(Count.total(queue.ready_count for queue in queues).value),
     }
     if params.delivery_rate is not None:
         yield _rate_line(params.delivery_rate)
@@ -291,7 +308,7 @@ def _resume_warnings(queues: Sequence[Queue], params: ResumeParameters) -> Itera
 def _drain_time_s(queue: Queue, rate: float) -> float | None:
     """Return the time to deliver the backlog at ``rate``, or None if messages arrive at least as fast."""
     surplus = min(rate, _gate_of(queue).configured_rate or rate) - (queue.publish_rate or 0.0)
-    return (queue.ready or 0) / surplus if surplus > 0 else None
+    return queue.ready_count.known_part / surplus if surplus > 0 else None
 
 
 def _rate_line(rate: float) -> str:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar, Final
 
-from django.http import HttpRequest, QueryDict
+from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -169,7 +169,6 @@ class DeleteVHostView(AccessControlView):
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete virtual host %s")
     parent = ("settings-vhosts",)
-    confirmation_kwarg = "vhost"
 
 
 class SetBrokerUserView(AccessControlView):
@@ -210,14 +209,14 @@ class ChangeBrokerUserView(SetBrokerUserView):
     submission_inputs = ("change",)
     fixed_params: ClassVar = {"new": False}
 
-    def is_destructive(self, request: HttpRequest) -> bool:
+    def post(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         # The re-authentication prompt resubmits the form without the new password, so record that one was
         # entered.
         if request.POST.get("password"):
             form = request.POST.copy()
             form["renew"] = "1"
             request.POST = form  # type: ignore[assignment]  # the stubs declare POST as immutable
-        return super().is_destructive(request)
+        return super().post(request, **kwargs)
 
     def clean_tags(self, form: QueryDict) -> list[str]:
         return [*super().clean_tags(form), *self._custom_tags()]
@@ -267,7 +266,6 @@ class DeleteBrokerUserView(AccessControlView):
     kind = DeleteBrokerUser()
     confirm_label = gettext_lazy("Delete permanently")
     title = gettext_lazy("Delete user %s")
-    confirmation_kwarg = "user"
 
 
 class SetPermissionView(AccessControlView):
@@ -301,7 +299,6 @@ class ClearPermissionView(AccessControlView):
     kind: ClassVar[OperationType] = ClearPermission()
     title = gettext_lazy("Clear the permissions of %(user)s in %(vhost)s")
     parent = "settings-user", "user"
-    confirmation_kwarg = "user"
 
 
 class SetTopicPermissionView(SetPermissionView):

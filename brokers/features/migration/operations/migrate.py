@@ -14,9 +14,11 @@ from brokers import models
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import PREFETCH
-from brokers.domain.definition_items import Item, definitions_of, format_items
+from brokers.domain.counts import Count
+from brokers.domain.definition_items import Item, definitions_of, extract_policies, format_items
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, count_messages
 from brokers.features.migration import direction
 from brokers.features.migration.bridge import Phase, VHostBridge
 from brokers.features.migration.definitions import absent_items, returning_items, warn_of_conflicts
@@ -47,8 +49,9 @@ from brokers.framework.operations.conservation import (
     Transfer,
     compare_destination_depth,
 )
-from brokers.framework.operations.parameters import Internal, Name, TransferParameters
+from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.risks import is_accepted, risk_refusal
+from brokers.framework.operations.side_effects import policy_risks
 from brokers.text import plurals
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -60,7 +63,7 @@ LINK_SLICE_S: Final = 120.0
 """Time for which a transfer of links stays in one process. Another process would start its waits again."""
 
 
-class RollBackParameters(TransferParameters):
+class RollBackParameters(Parameters):
     vhost: Name = Field(default="", description="Virtual host. Default: all whose migration was started.")
     vhosts: Internal[list[str]] = Field(
         default=[], description="The virtual host, and those that links connect with it."
@@ -79,8 +82,13 @@ def _format_sorted(names: Iterable[str]) -> str:
     return format_names(sorted(set(names)))
 
 
+def _overflow_risk(queue: Queue) -> Effect:
+    text = _("Messages are moved into %s even if it has reached its length limit.")
+    return side_effect("drop", "max-length", text % queue_name(*queue.key), queue.key)
+
+
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
-    queues = cluster.current_snapshot().queues
+    queues = cluster.snapshot().queues
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
@@ -129,7 +137,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             "old": old_row.name,
             "new": new_row.name,
             "vhosts": format_names(params.vhosts),
-            "messages": plurals.messages(sum(queue.messages or 0 for queue in queues)),
+            "messages": plurals.messages(count_messages(queues).value),
             "clients": _format_sorted(map(describe_client, clients)) or _("none"),
             "prefetch": PREFETCH,
         }
@@ -155,12 +163,24 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             for risk in alteration_risks(old, [queue], {queue.name: InspectionResult()}, publishers)
         ]
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
+        risks += policy_risks(new, extract_policies(absent))
+        # The run waits for room in a full queue. An acceptance that is meant for another loss does not end that.
+        if "loss" in params.accept_risks and all(
+            risk.action != "drop" for risk in (*risks, *self.side_effects(row, old, params))
+        ):
+            behaviors = new.topology().behaviors(queues)
+            risks += [_overflow_risk(queue) for queue in queues if behaviors[queue.key].is_bounded]
+        effects = [
+            *(Effect("move", "vhost", vhost, vhost) for vhost in vhosts),
+            Effect("move", "message", count=count_messages(queues)),
+            *risks,
+        ]
         return Plan(
             tuple(line % values for line in lines),
             (*warnings, *self._warnings(views, clients)),
             {"vhosts": params.vhosts},
             params,
-            risks=tuple(risks),
+            effects=effects,
         )
 
     def _warnings(self, views: Sequence[VHostView], clients: Sequence[Connection]) -> Iterator[str]:
@@ -181,7 +201,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
             _("The messages of these delay queues start their TTL again, and are therefore late: %s."): [
                 queue.name
                 for queue in queues
-                if queue.messages
+                if queue.message_count.may_be_positive
                 and queue.is_delay_queue
                 and not direction.expiry_wait_s(direction.QueueHistory(), queue)
             ],
@@ -198,7 +218,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
     def transfers(self, row: models.Cluster, cluster: Cluster, params: AnyMigration) -> Iterable[Transfer]:
         # Length limits are respected by the run, and the assessment reports differences in priorities.
         old, new = (side.adapter() for side in self._rows(params))
-        targets = {queue.key: queue for queue in new.current_snapshot().queues}
+        targets = {queue.key: queue for queue in new.snapshot().queues}
         sources = [queue for queue in count_drained_queues(old, params.vhosts) if queue.key in targets]
         before = old.topology().behaviors(sources)
         for key, behavior in new.topology().behaviors([targets[queue.key] for queue in sources]).items():
@@ -237,11 +257,13 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
                 is_ending = is_cutover and link_state == "moved" and cursor.get("left") == 0
                 phase = Phase(now, cursor["started_at"], unused_since if is_cutover else None, is_ending)
                 queues: dict[direction.Side, Sequence[Queue]] = {
-                    "old": old.current_snapshot().queues,
-                    "new": new.current_snapshot().queues,
+                    "old": old.snapshot().queues,
+                    "new": new.snapshot().queues,
                 }
                 for bridge in bridges:
-                    bridge.poll(queues, phase, accepts_loss=is_accepted("loss", params))
+                    bridge.poll(
+                        queues, phase, may_overflow=lambda queue: is_accepted(_overflow_risk(queue), params)
+                    )
                 progress.observe(
                     left=sum(bridge.remaining for bridge in bridges),
                     consumers=sum(bridge.consumers for bridge in bridges) + (not is_ending),
@@ -316,7 +338,7 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
         ]
         rows.sort(key=lambda row: (not row["failure"], -row["backlog"]))
         streams, short_copies = [], []
-        for queue in old.current_snapshot().queues:
+        for queue in old.snapshot().queues:
             if (history := histories.get(queue.key)) and history.stream_end is not None:
                 notices = list(describe_incomplete_copies(old, [queue], new))
                 streams.append(StreamCopy(queue.vhost, queue.name, history.stream_end, bool(notices)))
@@ -374,7 +396,10 @@ class Migration(MigrationOperation[AnyMigration], MessageTransfer[AnyMigration])
 
 def _report(bridges: Sequence[VHostBridge], clients: Sequence[Connection]) -> dict[str, Any]:
     """Return the cursor's state of the bridges, and the progress that the operation's page shows."""
-    rows = sorted((row for bridge in bridges for row in bridge.rows), key=lambda row: -(row["left"] or 0))
+    rows = sorted(
+        (row for bridge in bridges for row in bridge.rows),
+        key=lambda row: -Count.estimated(row["left"]).known_part,
+    )
     fields = ("name", "peer", "user", "protocol", "vhost")
     return {
         "bridges": {bridge.vhost: bridge.as_json() for bridge in bridges},

@@ -16,6 +16,7 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, without_m
 from brokers.adapters.interfaces.topology import RESERVED_PREFIX
 from brokers.adapters.listing import all_rows
 from brokers.domain.content import Definitions
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import (
     Item,
     compare,
@@ -25,8 +26,9 @@ from brokers.domain.definition_items import (
     items_of,
     short_name,
 )
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import NotFound, RequestRejected
-from brokers.domain.types import Queue
+from brokers.domain.types import Queue, count_bytes, count_messages
 from brokers.features.moves.execution import (
     MoveRun,
     count_moved_messages,
@@ -76,8 +78,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.conservation import CountComparison, MessageTransfer, Transfer
-from brokers.framework.operations.federation_risks import imported_federation_risks
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.side_effects import import_risks
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access, Resource
 from brokers.text import plurals
 from brokers.text.naming import queue_name
@@ -116,12 +117,12 @@ def _destination_cluster(row: models.Cluster, params: MoveParameters) -> models.
     raise PreconditionFailed(_("There is no other cluster named %s.") % params.to_cluster)
 
 
-def _plan_values(row: models.Cluster, link: ShovelBridge, messages: int) -> dict[str, Any]:
+def _plan_values(row: models.Cluster, link: ShovelBridge, messages: Count) -> dict[str, Any]:
     """Return the placeholder values for the plan sentences that queue moves and virtual host moves share."""
     return {
         "cluster": link.target_name,
-        "messages": plurals.messages(messages),
-        "time": estimate_duration(messages),
+        "messages": plurals.messages(messages.value),
+        "time": estimate_duration(messages.known_part),
         "shovel_cluster": link.target_name if link.runs_in_destination else row.name,
         "other": row.name if link.runs_in_destination else link.target_name,
         "addresses": ", ".join(link.addresses()),
@@ -146,13 +147,18 @@ def _with_inspection(
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""
     contents = inspect_queues(link.source, queues)
     refuse_if(unconvertible_notice(contents))
-    refuse_if(byte_limit_refusal(link.target, link.target_vhost, sum(queue.bytes or 0 for queue in queues)))
+    refuse_if(byte_limit_refusal(link.target, link.target_vhost, count_bytes(queues).known_part))
     lines = [
         _("A pause, a cancellation or a broken connection can duplicate up to %s messages of each queue.")
         % PREFETCH,
         *describe_inspection(link.source, contents),
     ]
-    risks = [*plan.risks, *alteration_risks(link.source, queues, contents, lossy_publishers(link))]
+    moved = [Effect("move", "message", *queue.key, queue.message_count) for queue in queues]
+    effects = [
+        *plan.effects,
+        *moved,
+        *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
+    ]
     if row.kind == models.Cluster.Kind.RABBITMQ:
         lines.append(
             _(
@@ -165,13 +171,14 @@ def _with_inspection(
                 "%s: the messages cannot all be inspected safely, and any that were published with AMQP 1.0 or "
                 "MQTT 5 would lose properties. Accept this risk if all publishers use AMQP 0-9-1."
             )
-            risks.append(Risk("alteration", text % format_names(names)))
+            text %= format_names(names)
+            effects += [side_effect("alter", "amqp-0-9-1", text, (link.source_vhost, name)) for name in names]
     return replace(
         plan,
         lines=(*plan.lines, *lines),
         warnings=(*plan.warnings, *stream_warnings(queues)),
         params=plan.params.replace(contents=contents),
-        risks=tuple(risks),
+        effects=effects,
     )
 
 
@@ -180,7 +187,9 @@ def _planned_sources(link: ShovelBridge, params: MoveParameters, names: Sequence
     sources = []
     for queue in link.source.recount_all(find_queues(link.source, link.source_vhost, names)):
         contents = params.inspection_of(queue.name)
-        is_exact = contents.is_complete and contents.inspected >= (queue.messages or 0)
+        is_exact = (
+            contents.is_complete and queue.messages is not None and contents.inspected >= queue.messages
+        )
         sources.append(
             replace(queue, messages=contents.inspected, bytes=contents.bytes) if is_exact else queue
         )
@@ -230,7 +239,7 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         )
         refuse_if(queue_limit_refusal(target_cluster, resolved.to_vhost, int(spec.existing is None)))
         [queue] = cluster.recount_all([queue])
-        values = _plan_values(row, link, queue.messages or 0)
+        values = _plan_values(row, link, queue.message_count)
         lines = [
             *spec.lines(other.name),
             _("%(messages)s will be moved in about %(time)s, followed by any that are published meanwhile.")
@@ -251,7 +260,10 @@ class MoveQueue(QueueOperation[MoveQueueParameters], Move[MoveQueueParameters]):
         ]
         basis = {"queue": sorted(spec.arguments), "there": spec.existing is not None}
         warnings = tuple(spec.warnings(queue, target_cluster.topology()))
-        return _with_inspection(Plan(tuple(lines), warnings, basis, resolved), row, link, [queue])
+        effects = [Effect("change" if spec.existing else "create", "queue", resolved.to_vhost, queue.name)]
+        return _with_inspection(
+            Plan(tuple(lines), warnings, basis, resolved, effects=effects), row, link, [queue]
+        )
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: MoveQueueParameters
@@ -339,7 +351,7 @@ class MoveVHost(Move[MoveParameters]):
         to_rabbitmq = other.kind == models.Cluster.Kind.RABBITMQ
         refuse_if(queue_limit_refusal(link.target, vhost, sum(item.section == "queues" for item in missing)))
         moving = cluster.recount_all(moving)
-        values = _plan_values(row, link, sum(queue.messages or 0 for queue in moving))
+        values = _plan_values(row, link, count_messages(moving))
         values |= {"missing": format_items(missing), "queues": plurals.queues(len(moving))}
         lines = [
             _("These definitions will be created in %(cluster)s first: %(missing)s.") % values
@@ -381,8 +393,9 @@ class MoveVHost(Move[MoveParameters]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = imported_federation_risks(link.target, missing)
-        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, risks=risks)
+        risks = import_risks(link.target, missing)
+        effects = [Effect("move", "vhost", vhost, vhost), *risks]
+        plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)
 
     def transfers(self, row: models.Cluster, cluster: Cluster, params: MoveParameters) -> Iterable[Transfer]:
@@ -435,7 +448,7 @@ class MoveVHost(Move[MoveParameters]):
                 text = _("No message was moved, because the destination rejected these definitions: %s")
                 raise RequestRejected(text % "; ".join(cursor["conflicts"]))
             queues = find_queues(cluster, link.source_vhost, job.params.names)
-            cursor["max_backlog"] = sum(queue.messages or 0 for queue in queues)
+            cursor["max_backlog"] = count_messages(queues).known_part
             yield Step(dict(cursor), note=_("imported the definitions"))
         cursor = yield from MoveRun(link, job.params, cursor).steps()
         return {**self.partial_result(cursor), "cluster": link.target_name, "baselines": cursor["baselines"]}
@@ -448,7 +461,11 @@ class MoveVHost(Move[MoveParameters]):
         for definition in _missing_definitions(link, params):
             yield _("Missing at the destination: %s.") % definition
         for queue in _queues_to_define(cluster, link.source_vhost, link.target):
-            if queue.name not in params.names and queue.messages and not link.refusal(queue):
+            if (
+                queue.name not in params.names
+                and queue.message_count.may_be_positive
+                and not link.refusal(queue)
+            ):
                 yield (
                     _("The queue %s was not in the plan and holds messages. Run the move again.") % queue.name
                 )
@@ -593,7 +610,7 @@ def progress_table_rows(cursor: Mapping[str, Any]) -> list[tuple[str, int | None
 
 def _queues(cluster: Cluster, vhost: str) -> list[Queue]:
     """Return the queues of a virtual host, excluding the console's own."""
-    queues = cluster.current_snapshot().application_queues
+    queues = cluster.snapshot().application_queues
     return with_known_counts(cluster, [queue for queue in queues if queue.vhost == vhost])
 
 

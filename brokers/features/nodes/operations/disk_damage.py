@@ -14,6 +14,8 @@ from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import LostRecord
 from brokers.domain.content import SourceKey
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
 from brokers.framework.operations.base import (
     WRITES_CLUSTER,
     WRITES_QUEUES,
@@ -26,7 +28,6 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import ELECTION_TIMEOUT_S, require_node
 from brokers.framework.operations.parameters import NodeParameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.risks import Risk
 from brokers.framework.permissions.authorization import Access
 from brokers.text.formatting import format_utc
 from brokers.text.naming import queue_name
@@ -49,23 +50,23 @@ class ScanDisk(OperationType[NodeParameters]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
-        if not require_node(cluster.snapshot(), params.node).running:
+        if not require_node(cluster.status(), params.node).running:
             raise PreconditionFailed(_("%s is not running. Start it before you scan its disk.") % params.node)
         lines = (
             _("%s will verify the checksums of its log and snapshots, at a limited rate.") % params.node,
             _("Damaged records are repaired from other replicas. A queue without an intact copy is fenced."),
         )
-        return Plan(lines, params=params)
+        return Plan(lines, params=params, effects=[Effect("read", "node", name=params.node)])
 
     def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
-        previous_scan_at = require_node(cluster.snapshot(), params.node).scan_finished_at
+        previous_scan_at = require_node(cluster.status(), params.node).scan_finished_at
         cluster.node_control().start_disk_scan(params.node)
         return {"node": params.node, "previous_scan_at": previous_scan_at}
 
     def verify_result(
         self, cluster: Cluster, params: NodeParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        node = require_node(cluster.snapshot(), params.node)
+        node = require_node(cluster.status(), params.node)
         if node.scan_progress is None and node.scan_finished_at == result["previous_scan_at"]:
             yield _("%s has not started a disk scan.") % params.node
 
@@ -93,7 +94,6 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
     access = WRITES_QUEUES
     required_capability = "repair_disk"
     parameter_model = SalvageParameters
-    irreversible = True
     verify_timeout_s = ELECTION_TIMEOUT_S
 
     def extra_access(self, row: models.Cluster, params: SalvageParameters) -> Iterator[Access]:
@@ -122,7 +122,7 @@ class SalvageQueue(QueueOperation[SalvageParameters]):
         self, cluster: Cluster, params: SalvageParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         is_damaged = cluster.node_control().queue_damage(params.source) is not None
-        if is_damaged or not (params.delayed or cluster.queue(params.vhost, params.name).led):
+        if is_damaged or not (params.delayed or cluster.queue_status(params.vhost, params.name).led):
             yield _("%s is still unavailable.") % self.target(params)
 
     def summary(self, result: Mapping[str, Any]) -> str:
@@ -161,11 +161,13 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
     )
     if sum(record.messages or 0 for record in preview.records) < preview.lost_messages:
         warnings.append(_("Only the first %d lost log entries are listed.") % len(preview.records))
-    risks = [Risk("loss", _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values)]
+    text = _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values
+    risks = [side_effect("drop", "damage", text, params.source, Count.estimated(preview.lost_messages))]
     if not preview.is_exact:
-        risks.append(Risk("duplication", _("Acknowledged messages may be delivered again.")))
+        risks.append(side_effect("duplicate", "damage", _("Acknowledged messages may be delivered again.")))
     basis = {"lost": preview.lost_messages, "unreachable": list(preview.unreachable)}
-    return Plan(lines, tuple(warnings), basis, params, risks=tuple(risks))
+    effects = [Effect("restore", "replica", params.vhost, params.name), *risks]
+    return Plan(lines, tuple(warnings), basis, params, effects=effects)
 
 
 def _format_loss(count: int, is_exact: bool) -> str:

@@ -12,6 +12,7 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import DrainStatus, Process
+from brokers.domain.effects import Effect
 from brokers.domain.errors import ClusterUnavailable, RequestRejected
 from brokers.domain.types import ClusterUpdate, Node
 from brokers.framework.operations.base import (
@@ -42,6 +43,7 @@ from brokers.framework.operations.cluster_checks import (
     unavailable_queue_warnings,
 )
 from brokers.framework.operations.parameters import Internal, NodeParameters
+from brokers.framework.operations.side_effects import disconnection_effects, node_loss_effects
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
@@ -71,7 +73,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
     ) -> Plan[DrainNodeParameters]:
-        snapshot, name = cluster.snapshot(), params.node
+        snapshot, name = cluster.status(), params.node
         node = require_node(snapshot, name)
         refuse_if(_drain_refusal(snapshot, node))
         stops_replicas = cluster.node_control().drain_stops_replicas
@@ -82,7 +84,13 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             tuple(_drain_warnings(snapshot, name, stops_replicas)),
             {"state": node.state},
             resolved,
+            effects=[Effect("pause", "node", name=name)],
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: DrainNodeParameters
+    ) -> Iterable[Effect]:
+        return disconnection_effects(cluster.snapshot().queues, params.node) if params.clients else ()
 
     def steps(self, cluster: Cluster, job: Job[DrainNodeParameters]) -> Generator[Step, None, dict[str, Any]]:
         nodes, name, clients = cluster.node_control(), job.params.node, job.params.clients
@@ -115,7 +123,7 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
             yield _("%s still leads queues that another node could lead.") % node
         # A node that stops its replicas leads nothing, whether or not another replica has taken over. The plan
         # has warned about the queues that lose their majority.
-        for queue in queues_on_node(cluster.snapshot().queues, node):
+        for queue in queues_on_node(cluster.status().queues, node):
             if queue.leader is None and 2 * queue.online_replica_count > len(queue.replicas):
                 yield _("%s has no leader.") % queue_name(*queue.key)
 
@@ -149,7 +157,7 @@ class ReturnNodeToService(OperationType[NodeParameters]):
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
         name = params.node
-        node = require_node(cluster.snapshot(), name)
+        node = require_node(cluster.status(), name)
         lines = [
             _("%s will be able to lead queues and accept clients again.") % name,
             _(
@@ -160,7 +168,8 @@ class ReturnNodeToService(OperationType[NodeParameters]):
         warnings = []
         if not node.running:
             warnings.append(_("%s is not running. The change takes effect when it starts.") % name)
-        return Plan(tuple(lines), tuple(warnings), {"state": node.state}, params)
+        effects = [Effect("resume", "node", name=name)]
+        return Plan(tuple(lines), tuple(warnings), {"state": node.state}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: NodeParameters, report: Report) -> dict[str, Any]:
         cluster.node_control().undrain(params.node)
@@ -216,8 +225,10 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
         )
         yield _("Its replicas keep running as followers.")
     node = find_node(snapshot, name)
-    count = (node.connections if node else 0) or 0
-    if not count:
+    count = node.connections if node else None
+    if count is None:
+        yield _("Its number of client connections is unknown.")
+    elif not count:
         yield _("It has no client connections.")
     elif clients:
         yield format_plural(
@@ -305,13 +316,12 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     parameter_model = NodeProcessParameters
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
-    irreversible = True
     unit: ClassVar[str] = ""
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
     ) -> Plan[NodeProcessParameters]:
-        snapshot, name = cluster.snapshot(), params.node
+        snapshot, name = cluster.status(), params.node
         node = require_node(snapshot, name)
         if not node.running and cluster.node_control().process(name) is None:
             raise PreconditionFailed(
@@ -327,19 +337,20 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             tuple(_restart_warnings(snapshot, name)),
             {"pid": node.pid},
             params.replace(pid=node.pid),
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
         )
 
     def steps(
         self, cluster: Cluster, job: Job[NodeProcessParameters]
     ) -> Generator[Step, None, dict[str, Any]]:
         name, old_pid = job.params.node, job.params.pid
-        node = find_node(cluster.snapshot(), name)
+        node = find_node(cluster.status(), name)
         if node is not None and node.running and node.pid == old_pid:
             cluster.node_control().restart(name)
         yield Step({"asked": True}, 1, 3, 0, _("%s is transferring leadership and stopping") % name)
         stall_detector = StallDetector(_("%s has not restarted") % name)
         while True:
-            node = find_node(cluster.snapshot(), name)
+            node = find_node(cluster.status(), name)
             if node is not None and node.running and node.pid != old_pid:
                 return {"node": name, "pid": node.pid, "uptime": node.uptime}
             has_exited = node is None or node.pid != old_pid
@@ -355,7 +366,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
     def verify_result(
         self, cluster: Cluster, params: NodeProcessParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
-        node = find_node(cluster.snapshot(), params.node)
+        node = find_node(cluster.status(), params.node)
         if node is None or not node.running:
             yield _("%s is not running.") % params.node
         elif node.pid == params.pid:
@@ -370,8 +381,7 @@ def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:
         led,
         node=node.name,
     )
-    count = node.connections or 0
-    if count:
+    if count := node.connections:
         yield format_plural(
             "Its %(count)s connection will be closed with code 320. The client must reconnect, preferably "
             "to another node.",
@@ -408,7 +418,6 @@ class KillNode(OperationType[NodeProcessParameters]):
     parameter_model = NodeProcessParameters
     target_template = "{node}"
     verify_timeout_s = ELECTION_TIMEOUT_S
-    irreversible = True
 
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: NodeProcessParameters
@@ -422,6 +431,7 @@ class KillNode(OperationType[NodeProcessParameters]):
             tuple(_kill_warnings(process, snapshot)),
             basis,
             params.replace(pid=process.pid),
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
         )
 
     def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> dict[str, Any]:
@@ -459,7 +469,7 @@ class KillNode(OperationType[NodeProcessParameters]):
 def _snapshot_or_empty(cluster: Cluster) -> ClusterUpdate:
     """Return a cluster snapshot, or an empty one with the error in ``lost`` if no node responds."""
     try:
-        return cluster.snapshot()
+        return cluster.status()
     except ClusterUnavailable as error:
         return ClusterUpdate(lost=str(error))
 

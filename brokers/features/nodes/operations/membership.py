@@ -20,6 +20,7 @@ from brokers.adapters.fault_domains import (
     target_replica_count,
 )
 from brokers.adapters.interfaces.cluster import Cluster
+from brokers.domain.effects import Action, Effect
 from brokers.domain.errors import NotFound
 from brokers.domain.types import ClusterUpdate, Node, Queue
 from brokers.framework.generators import map_yields
@@ -56,6 +57,7 @@ from brokers.framework.operations.parameters import (
     Parameters,
     QueueParameters,
 )
+from brokers.framework.operations.side_effects import node_loss_effects
 from brokers.text.formatting import size
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
@@ -78,10 +80,6 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
     unit: ClassVar[str] = ""
     verify_timeout_s = ELECTION_TIMEOUT_S
 
-    def is_destructive(self, params: ChangeReplicasParameters) -> bool:
-        """Return whether a replica is removed without a replacement."""
-        return bool(params.remove) and not params.add
-
     def plan(
         self, row: models.Cluster, cluster: Cluster, params: ChangeReplicasParameters
     ) -> Plan[ChangeReplicasParameters]:
@@ -91,11 +89,13 @@ class ChangeReplicas(QueueOperation[ChangeReplicasParameters], BackgroundOperati
         refuse_if(_replica_refusal(snapshot, queue, resolved.add, resolved.remove))
         refuse_if(cluster.unsupported_capabilities_for(queue).get("change_replicas", ""))
         transfers_leadership = row.kind != models.Cluster.Kind.RABBITMQ
+        action: Action = "create" if not resolved.remove else "move" if resolved.add else "delete"
         return Plan(
             tuple(_replica_lines(queue, resolved.add, resolved.remove, transfers_leadership)),
             tuple(_replica_warnings(snapshot, queue, resolved.add, resolved.remove)),
             basis,
             resolved,
+            effects=[Effect(action, "replica", *queue.key)],
         )
 
     def steps(
@@ -296,7 +296,10 @@ class AddNode(BackgroundOperation[MembershipParameters]):
                     "Consider adding two."
                 )
             )
-        return Plan(tuple(lines), tuple(warnings), basis, params.replace(nodes=basis["nodes"]))
+        effects = [Effect("create", "node")]
+        return Plan(
+            tuple(lines), tuple(warnings), basis, params.replace(nodes=basis["nodes"]), effects=effects
+        )
 
     def steps(
         self, cluster: Cluster, job: Job[MembershipParameters]
@@ -314,7 +317,7 @@ class AddNode(BackgroundOperation[MembershipParameters]):
             yield Step({"added": added}, 1, 3, 0, _("created %s, which is starting") % added)
         stall_detector = StallDetector(_("%s has not started") % added)
         while True:
-            node = find_node(cluster.snapshot(), added)
+            node = find_node(cluster.status(), added)
             if node is not None and node.running:
                 return {"node": added, "amqp": node.amqp}
             stall_detector.observe(node.state if node else "")
@@ -338,15 +341,16 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
     required_capability = "change_nodes"
     parameter_model = NodeParameters
     target_template = "{node}"
-    irreversible = True
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: NodeParameters) -> Plan[NodeParameters]:
-        snapshot, name = cluster.snapshot(), params.node
-        hosted = queues_on_node(snapshot.queues, name)
+        snapshot, name = cluster.status(), params.node
         basis = {"state": require_node(snapshot, name).state, "nodes": len(snapshot.nodes)}
         refuse_if(removal_refusal(snapshot, name))
+        # The status explains a missing majority, but only a confirmed read lists every queue.
+        snapshot = cluster.snapshot()
+        hosted = queues_on_node(snapshot.queues, name)
         warnings = list(removal_warnings(snapshot, name, hosted))
         if cluster.node_control().has_peer_list():
             warnings.append(
@@ -356,7 +360,10 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
                     "helm upgrade instead."
                 )
             )
-        return Plan(tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params)
+        effects = [Effect("delete", "node", name=name), *node_loss_effects(snapshot.queues, name)]
+        return Plan(
+            tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params, effects=effects
+        )
 
     def steps(self, cluster: Cluster, job: Job[NodeParameters]) -> Generator[Step, None, dict[str, Any]]:
         name, moved, shrunk = job.params.node, job.cursor.get("moved", 0), job.cursor.get("shrunk", 0)
@@ -399,7 +406,7 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
             if not job.was_interrupted:
                 raise
         stall_detector = StallDetector(_("%s is still a member") % name)
-        while find_node(cluster.snapshot(), name) is not None:
+        while find_node(cluster.status(), name) is not None:
             stall_detector.observe("")
             yield Step(
                 {"moved": moved, "shrunk": shrunk}, moved, moved + 1, 0, _("%s is leaving the cluster") % name
@@ -565,7 +572,7 @@ def _membership_lines(snapshot: ClusterUpdate, name: str, hosted: list[Queue]) -
         )
     if not hosted:
         yield _("It hosts no queue replicas.")
-    count = (node.connections if node else 0) or 0
+    count = node.connections if node else None
     yield _("It will then leave the cluster permanently and stop. Its data directory is not deleted.")
     if count:
         yield format_plural(
@@ -644,7 +651,8 @@ class SpreadReplicas(BackgroundOperation[Parameters]):
             _("Each new replica catches up before an old one is removed."),
             _("Publishers and consumers are not affected, and no messages will be lost."),
         )
-        return Plan(lines, basis={"nodes": [node.name for node in snapshot.nodes]})
+        effects = [Effect("move", "replica", move.vhost, move.name) for move in moves]
+        return Plan(lines, basis={"nodes": [node.name for node in snapshot.nodes]}, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
         moved = job.cursor.get("moved", 0)
@@ -704,7 +712,6 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
     title = gettext_lazy("Keep one node per machine")
     access = WRITES_CLUSTER
     parameter_model = MembershipParameters
-    irreversible = True
     required_capability = "change_nodes"
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
@@ -728,8 +735,16 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
             _("Clients that know only the address of a removed node need another address."),
         )
         in_memory = [queue for name in names for queue in in_memory_queues(snapshot.queues, name)]
+        effects = [
+            *(Effect("delete", "node", name=name) for name in names),
+            *node_loss_effects(snapshot.queues, *names),
+        ]
         return Plan(
-            lines, (memory_warning(in_memory),) if in_memory else (), basis, params.replace(nodes=names)
+            lines,
+            (memory_warning(in_memory),) if in_memory else (),
+            basis,
+            params.replace(nodes=names),
+            effects=effects,
         )
 
     def steps(

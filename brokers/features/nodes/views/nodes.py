@@ -238,14 +238,12 @@ class RestartView(NodeOperationView):
 
     kind = RestartNode()
     title = gettext_lazy("Restart %s")
-    confirmation_kwarg = "node"
 
 
 class KillView(NodeOperationView):
     kind = KillNode()
     confirm_label = gettext_lazy("Kill and restart")
     title = gettext_lazy("Kill and restart %s")
-    confirmation_kwarg = "node"
 
 
 class ScanDiskView(NodeOperationView):
@@ -258,7 +256,6 @@ class RemoveNodeView(NodeOperationView):
     kind = RemoveNode()
     confirm_label = gettext_lazy("Remove node permanently")
     title = gettext_lazy("Remove %s from the cluster")
-    confirmation_kwarg = "node"
 
 
 class AllNodesOperationView(OperationView):
@@ -302,7 +299,7 @@ class UpgradeView(AllNodesOperationView):
 
     @cached_property
     def _versions(self) -> dict[str, list[str]]:
-        return machines_by_version(self.cluster.adapter().snapshot().nodes)
+        return machines_by_version(self.cluster.adapter().status().nodes)
 
 
 class RebalanceView(AllNodesOperationView):
