@@ -39,11 +39,15 @@ def find_violations(missing: Counter[Item], attempts: Sequence[Attempt]) -> Iter
         ]
         authorized = [attempt for attempt in suspects if attempt.pk and attempt.token == FULL_AUTHORITY]
         effects = [effect for attempt in authorized for effect in attempt.effects]
-        undeclared: float = count
+        # A message that is moved can be dropped at its destination, where no inventory has seen it.
+        is_moved = any(_matches(effect, item.kind, item.vhost, item.name, ("move",)) for effect in effects)
+        undeclared = count
         for effect in effects:
             if _deletes_owner(effect, item):
                 undeclared = 0
-            elif _removes(effect, item.kind, item.vhost, item.name):
+            elif _matches(effect, item.kind, item.vhost, item.name) or (
+                is_moved and (effect["action"], effect["kind"]) == ("drop", "message")
+            ):
                 covered = int(min(undeclared, _max_count(effect) - used[id(effect)]))
                 used[id(effect)] += covered
                 undeclared -= covered
@@ -58,9 +62,11 @@ def _max_count(effect: Mapping[str, Any]) -> float:
     return int(effect["count"]) if effect["accuracy"] == "exact" or effect["count"] == 0 else inf
 
 
-def _removes(effect: Mapping[str, Any], kind: str, vhost: str, name: str) -> bool:
+def _matches(
+    effect: Mapping[str, Any], kind: str, vhost: str, name: str, actions: Sequence[str] = ("delete", "drop")
+) -> bool:
     return (
-        effect["action"] in ("delete", "drop")
+        effect["action"] in actions
         and effect["kind"] == kind
         and effect["subject"]["vhost"] in (None, vhost)
         and effect["subject"]["name"] in (None, name)
@@ -75,5 +81,5 @@ def _deletes_owner(effect: Mapping[str, Any], item: Item) -> bool:
         "history": [("queue", item.name)],
     }.get(item.kind, [])
     return item.kind not in ("message", "user", "backup") and any(
-        _removes(effect, kind, item.vhost, name) for kind, name in (*owners, ("vhost", item.vhost))
+        _matches(effect, kind, item.vhost, name) for kind, name in (*owners, ("vhost", item.vhost))
     )

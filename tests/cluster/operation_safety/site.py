@@ -131,8 +131,7 @@ class Site:
         params = json.loads(
             Template(json.dumps(example.params)).substitute(self.vhosts[example.vhost].variables)
         )
-        if "accept_risks" in OPERATION_TYPES[example.type].parameter_model.public_fields():
-            params["accept_risks"] = get_args(RiskType)
+        params["accept_risks"] = get_args(RiskType)
         request = {"type": example.type.removesuffix(BACKGROUND_TYPE_SUFFIX), "params": params}
         with self.locks[example.type]:
             return self._send(example, token, "operations", request)

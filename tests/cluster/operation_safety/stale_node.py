@@ -9,7 +9,9 @@ from typing import Final
 from msgspec import structs
 
 from brokers.embedded.engine import node_main
+from brokers.embedded.engine.control.api import Command
 from brokers.embedded.engine.management.cluster_view import ClusterRows
+from brokers.embedded.engine.node.cluster.isolation import Isolation
 from brokers.embedded.engine.node.cluster.notices import StatisticsReport
 from brokers.embedded.engine.node.cluster.peer_dispatcher import PeerDispatcher
 from brokers.embedded.engine.node.cluster.peers import LEASE, RAFT
@@ -40,11 +42,23 @@ def inject_faults(home: Path) -> None:
 
     ClusterRows._on_statistics = receive_statistics  # type: ignore[method-assign]
     PeerDispatcher.on_frame = receive_frame  # type: ignore[method-assign]
-    requests.TIMEOUT_CHECK_INTERVAL_S = 0  # An isolated node has to refuse hundreds of requests.
+
+
+def shorten_refusals() -> None:
+    """Let an isolated node refuse requests without waiting for a majority, because it receives hundreds."""
+    tick, timeout_s = Isolation.tick, Command.MAJORITY_TIMEOUT_S
+
+    def set_timeout(self: Isolation) -> None:
+        tick(self)
+        Command.MAJORITY_TIMEOUT_S = 0 if self.should_refuse_requests(0) else timeout_s
+
+    Isolation.tick = set_timeout  # type: ignore[method-assign]
+    requests.TIMEOUT_CHECK_INTERVAL_S = 0
 
 
 if __name__ == "__main__":
     sys.argv.remove(node_main.__name__)
     if STALE_NODE in sys.argv:
         inject_faults(Path(sys.argv[sys.argv.index("--home") + 1]))
+        shorten_refusals()
     sys.exit(node_main.main())

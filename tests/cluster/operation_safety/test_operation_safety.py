@@ -32,7 +32,12 @@ from tests.cluster.operation_safety.site import Site
 from tests.cluster.operation_safety.stale_node import STALE_METADATA_FILE, STALE_NODE, STALE_STATISTICS_FILE
 
 ALL_EXAMPLES: Final = (*VHOST_EXAMPLES, *CLUSTER_EXAMPLES)
-QUICK_EXAMPLES: Final = tuple(example for example in VHOST_EXAMPLES if "remote" not in example.fixtures)
+QUICK_EXAMPLES: Final = tuple(
+    example
+    for example in VHOST_EXAMPLES
+    if example.variant and example.removes and "remote" not in example.fixtures
+)
+"""The requests that remove something in a less obvious way."""
 
 
 class Matrix:
