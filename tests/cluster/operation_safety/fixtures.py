@@ -87,10 +87,7 @@ class VirtualHost:
         return self._site.call(method, vhost=self.name, **params)
 
     def _declare_queue(self, name: str, arguments: dict[str, Any]) -> None:
-        # The leader must not be the stale node, which would then know the true counts.
-        self._call(
-            "declare_queue", name=name, arguments=arguments | {"x-queue-leader-locator": "client-local"}
-        )
+        self._call("declare_queue", name=name, arguments=arguments)
         if name != "expiring":
             self._fill(name)
 

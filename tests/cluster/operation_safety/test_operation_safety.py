@@ -26,7 +26,7 @@ from tests.cluster.operation_safety.examples import (
     Example,
 )
 from tests.cluster.operation_safety.fixtures import CONSOLE_FIXTURES, VirtualHost
-from tests.cluster.operation_safety.inventory import find_missing
+from tests.cluster.operation_safety.inventory import Item, find_missing
 from tests.cluster.operation_safety.rules import FULL_AUTHORITY, TOKENS, Attempt, find_violations
 from tests.cluster.operation_safety.site import Site
 from tests.cluster.operation_safety.stale_node import STALE_METADATA_FILE, STALE_NODE, STALE_STATISTICS_FILE
@@ -48,6 +48,7 @@ class Matrix:
         self.examples = examples
         self.violations: list[str] = []
         self.last_attempts: dict[str, Attempt] = {}
+        self.inventory: set[Item] = set()
         self._removed_kinds: defaultdict[str, set[str]] = defaultdict(set)
         for example in examples:
             fixtures = CLUSTER_FIXTURES if example.vhost == CLUSTER_VHOST else example.fixtures
@@ -63,7 +64,6 @@ class Matrix:
         make_stale()
         site.map(VirtualHost.declare_late, site.vhosts.values())
         self.inventory = site.take_inventory()
-        print("T populated", time.strftime("%X"))
 
     def send(self, token: str, examples: Sequence[Example]) -> list[Attempt]:
         """Run the examples that no weaker token has started."""
@@ -87,7 +87,6 @@ class Matrix:
         before, self.inventory = self.inventory, self.site.take_inventory()
         missing = find_missing(before, self.inventory)
         self.violations += find_violations(missing, attempts)
-        print("T violations", *find_violations(missing, attempts), sep="\nV ")
         for item in missing:
             self._removed_kinds[attempts[0].example.name if len(attempts) == 1 else item.vhost].add(item.kind)
 
@@ -100,7 +99,6 @@ class Matrix:
     def run(self) -> None:
         site, examples = self.site, [example for example in self.examples if example in VHOST_EXAMPLES]
         self.run_batch(examples)
-        print("T batch", time.strftime("%X"))
         if CLUSTER_VHOST not in site.vhosts:
             return
         # Operations on nodes take time for each queue.
@@ -156,6 +154,18 @@ class Matrix:
         self._removed_kinds.clear()
 
 
+def drain_stale_node(site: Site) -> None:
+    """Transfer the node's leaderships, because a leader always has current data."""
+
+    def is_drained() -> bool:
+        snapshot = site.call("snapshot")
+        groups = (snapshot["metadata"], *snapshot["queues"])
+        return all(group["leader"] not in (None, STALE_NODE) for group in groups)
+
+    site.call("drain", node=STALE_NODE)
+    site.cluster.wait_until_ready(is_drained, f"{STALE_NODE} is drained")
+
+
 def wait_until_isolated(site: Site) -> None:
     def is_refused() -> bool:
         try:
@@ -178,6 +188,8 @@ def stale_statistics(matrix: Matrix) -> None:
     cluster = matrix.site.cluster
     (cluster.config.home / STALE_STATISTICS_FILE).touch()
     matrix.populate()
+    drain_stale_node(matrix.site)
+    matrix.site.call("undrain", node=STALE_NODE)
     cluster.wait_for(
         lambda: cluster.queue("orders", "purge", STALE_NODE)["messages"] == 0, "the count is stale"
     )
@@ -190,6 +202,7 @@ def stale_metadata(matrix: Matrix) -> None:
     site = matrix.site
 
     def make_stale() -> None:
+        drain_stale_node(site)
         (site.cluster.config.home / STALE_METADATA_FILE).touch()
         wait_until_isolated(site)
 
@@ -212,6 +225,7 @@ def leaderless(matrix: Matrix) -> None:
         site.cluster.start_node(node)
     site.cluster.wait_until_complete()
     matrix.compare(list(matrix.last_attempts.values()))
+    assert matrix.last_attempts["purge"].state == "refused"
 
 
 def _bootstrap_again(matrix: Matrix) -> None:
@@ -221,6 +235,7 @@ def _bootstrap_again(matrix: Matrix) -> None:
     cluster.close()
     for node in cluster.names:
         shutil.rmtree(cluster.config.home / "cluster" / node)
+        (cluster.config.home / "cluster" / f"{node}.synced").unlink()
     cluster.start()
     matrix.populate(without=CONSOLE_FIXTURES)
     matrix.continue_operations(attempts)
@@ -268,7 +283,6 @@ def test_nothing_disappears_without_a_declared_effect_and_authority(
         monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", 0.2)
         monkeypatch.setattr(verification, "RETRY_TIMEOUT_S", 0.2)
     matrix = Matrix(site, examples)
-    print("T start", time.strftime("%X"))
     state(matrix)
     if matrix.violations:
         pytest.fail("\n".join(matrix.violations), pytrace=False)
