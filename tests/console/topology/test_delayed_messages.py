@@ -11,7 +11,7 @@ from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Exchange
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.framework.operations import worker
 from brokers.models import Cluster, Operation
-from tests.console.dialogs import confirm
+from tests.console.dialogs import confirm, risk_values
 from tests.console.fakes.cluster import FakeCluster
 from tests.console.fakes.dead_letters import FakeDeadLetters
 from tests.console.fakes.messages import message
@@ -61,7 +61,15 @@ def test_release_selected_messages_and_discard_the_rest(
     delayed_cluster: FakeCluster, operator: Client
 ) -> None:
     assert "Select at least one message" in operator.get(f"{DELAYED_URL}release/?selected=1").content.decode()
-    assert confirm(operator, f"{DELAYED_URL}release/", {"position": ["0", "2"]}).status_code == 302
+    dialog = confirm(operator, f"{DELAYED_URL}release/", {"position": ["0", "2"]}).content.decode()
+    assert "No queue is bound to later" in dialog
+    accepted = {
+        "position": ["0", "2"],
+        "accept_risks": risk_values(dialog),
+        "typed": "later",
+        "reason": "test",
+    }
+    assert confirm(operator, f"{DELAYED_URL}release/", accepted).status_code == 302
     run_latest_operation()
     assert bodies(delayed_cluster, ("/", "released")) == ["remind 0", "remind 2"]
     assert confirm(operator, f"{DELAYED_URL}discard/", {"reason": "old"}).status_code == 409

@@ -146,7 +146,7 @@ def test_policy_plan_reports_how_many_messages_are_dropped(operator: Client, sho
     preview = operator.post(
         reverse("policy-set", args=("local",)), {**fields, "dry_run": "1"}
     ).content.decode()
-    assert "4,700 messages in 2 queues exceed the limit and will be dropped immediately" in preview
+    assert "Can drop messages: ~4,700" in preview
 
 
 def test_a_leading_space_names_another_policy(operator: Client, shop: FakeCluster) -> None:

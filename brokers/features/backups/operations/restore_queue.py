@@ -135,7 +135,8 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters]):
         risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.archived_log.key)])
         risks += import_risks(cluster, source.definitions(cluster).creatable)
         effects = [
-            Effect("restore", "message", params.vhost, params.name, Count.estimated(params.messages)),
+            Effect("republish", "queue", params.vhost, params.name),
+            Effect("republish", "message", params.vhost, params.name, Count.estimated(params.messages)),
             *risks,
         ]
         return Plan(lines, warnings, {"at": point.moment}, params, effects=effects)
