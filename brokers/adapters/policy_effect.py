@@ -63,8 +63,10 @@ def _compare_settings(
     if after.ttl is not None and is_stricter(after.ttl, before.ttl):
         # Even if the backlog stays, its age shows whether the messages behind it will expire.
         is_in_time = queue.oldest_age is not None and 1000 * queue.oldest_age < after.ttl
-        if new.stream or not (has_fixed_ttl and is_in_time):
-            yield "max-age" if new.stream else "message-ttl", backlog if after.ttl else UNKNOWN
+        if new.stream or not has_fixed_ttl:
+            yield "max-age" if new.stream else "message-ttl", backlog
+        elif not after.ttl or not (is_in_time or backlog.is_zero):
+            yield "message-ttl", UNKNOWN
     if is_stricter(new.expires, old.expires):
         yield "expires", backlog
     has_same_route = (old.dead_letter_exchange, old.dead_letter_key) == (

@@ -177,6 +177,9 @@ def test_traffic_resumes_after_the_collector_is_killed(stack: Stack, demo: None)
 def test_stop_removes_everything_and_the_button_starts_it_again(stack: Stack, overview: Page) -> None:
     page = overview
     page.get_by_role("button", name="Stop demo…").click()
+    typed = page.locator("[name=typed]")
+    typed.fill(typed.get_attribute("data-confirm-text") or "")
+    page.get_by_label("Reason").fill("finished")
     page.get_by_role("button", name="Stop demo", exact=True).click()
     expect(page.get_by_role("heading", name="Try the demo")).to_be_visible()
     assert vhost_names(stack) == ["/"]

@@ -148,7 +148,8 @@ class OperationView(ClusterView):
     def confirmation_text(self, form: QueryDict) -> str:
         """Return the name that the user types if the plan's effects require a typed confirmation."""
         names = (self.names.get(kwarg) for kwarg in ("name", "node", "user", "vhost"))
-        return next(filter(None, names), "") or self.target(form)
+        text = next(filter(None, names), "") or self.target(form)
+        return self.cluster.name if text == format_target(OperationType.target_template) else text
 
     @final
     def _expected_text(self, form: QueryDict, plan: Plan) -> str:

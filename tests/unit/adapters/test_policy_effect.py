@@ -39,7 +39,7 @@ def lost(
     [
         ({}, {"max-length": 1000}, {"max-length": 4500}),
         ({}, {"max-length-bytes": 110_000}, {"max-length-bytes": 4950}),
-        ({}, {"message-ttl": 60_000}, {"message-ttl": 5500}),
+        ({}, {"message-ttl": 60_000}, {"message-ttl": None}),
         ({}, {"expires": 60_000}, {"expires": 5500}),
         ({}, {"delivery-limit": 3}, {"delivery-limit": 5500}),
         ({}, {"retention-ms": 1}, {"retention": None}),
