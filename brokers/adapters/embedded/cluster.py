@@ -194,12 +194,15 @@ class EmbeddedCluster(Adapter):
     def recount_all(self, queues: Sequence[Queue]) -> list[Queue]:
         if len(queues) <= _MAX_SINGLE_COUNTS:
             return super().recount_all(queues)
-        keys = {queue.key for queue in queues}
-        listed = {queue.key: queue for queue in self.snapshot().queues if queue.key in keys}
+        keys, snapshot = {queue.key for queue in queues}, self.snapshot()
+        listed = {queue.key: queue for queue in snapshot.queues if queue.key in keys}
         led = [queue for queue in listed.values() if queue.led]
         rows: list[Row] = []
-        for leader in {queue.leader for queue in led}:
-            groups = [queue.group for queue in led if queue.leader == leader and queue.group]
+        for leader in (node.name for node in snapshot.nodes if node.running):
+            # A new leader may not have reported its queue yet.
+            groups = [
+                queue.group for queue in listed.values() if queue.group and queue.leader in (leader, None)
+            ]
             # If the leader has failed or predates this command, its queues are counted separately below.
             with suppress(ClusterError):
                 for start in range(0, len(groups), api.MAX_COUNTED_QUEUES):
