@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 from brokers.adapters.rabbitmq.counts import QueueCounts
+from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterUnavailable
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 
@@ -14,12 +15,12 @@ def test_batch_opens_one_connection_per_vhost_and_closes_it() -> None:
     connect = Mock(return_value=client)
     counts = QueueCounts(FakeManagementApi({}).management, connect)
     with counts.batch():
-        assert {counts.ready((vhost, name)) for vhost in "ab" for name in "xyz"} == {7}
+        assert {counts.ready((vhost, name)) for vhost in "ab" for name in "xyz"} == {Count.exact(7)}
     assert connect.call_count == client.close.call_count == 2
 
 
 def test_unreachable_amqp_port_is_tried_once() -> None:
     connect = Mock(side_effect=ClusterUnavailable("timed out"))
     counts = QueueCounts(FakeManagementApi({"queues/%2F/q": {"messages_ready": 3}}).management, connect)
-    assert [counts.ready(("/", "q")) for _attempt in range(3)] == [3, 3, 3]
+    assert [counts.ready(("/", "q")) for _attempt in range(3)] == [Count.estimated(3)] * 3
     assert connect.call_count == 1
