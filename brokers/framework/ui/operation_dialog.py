@@ -183,7 +183,7 @@ class OperationView(ClusterView):
                 return self.result_response(request, existing)
             rate = parse_whole_number(form.get("rate", ""), _("the rate"), MAX_RATE_PER_S) or None
             plan = self.plan(form)
-            if plan.effects:  # The form may contain the password, which must not be asked for twice.
+            if plan.effects:  # A refused plan has none.
                 guard.authorize_effects(self.cluster.principal, plan.effects)
             if not all(is_accepted for _value, _label, is_accepted in _risk_choices(plan, form)):
                 return self.show(request, form, _("Accept the risks to proceed. Nothing was changed."), 409)

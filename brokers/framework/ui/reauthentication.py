@@ -53,7 +53,10 @@ class StepUpMixin(View):
     """True if every POST to the view requires re-authentication."""
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        if request.method == "POST" and self.requires_reauthentication:
+        # An answered prompt counts even if the form turns out to be invalid, or it would appear again.
+        if request.method == "POST" and (
+            self.requires_reauthentication or request.POST.get("reauthentication_password")
+        ):
             prompt = cast(StepUpRequest, request).step_up()
             if prompt is not None:
                 return prompt

@@ -146,6 +146,7 @@ def test_new_password_must_be_retyped_after_reauthentication(admin: Client, fake
     again = {"change": "1", "renew": "1", "reauthentication_password": "a long password"}
     assert "Enter the new password" in admin.post(change, again).content.decode()
     assert fake.administration().passwords["guest"] == "guest"
+    assert admin.post(change, {"change": "1", "password": SECRET}).status_code == 302
 
 
 def test_adding_an_existing_user_does_not_overwrite_it(admin: Client, fake: FakeCluster) -> None:

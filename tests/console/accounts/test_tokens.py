@@ -19,12 +19,13 @@ from mqconsole.accounts.models import ApiToken, User
 from mqconsole.api import urls
 from mqconsole.api.schema import openapi_schema
 from mqconsole.audit.models import Event
-from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
 
 PASSWORD = "a long password"
 OPERATIONS_URL = "/api/v1/clusters/local/operations"
 FAILOVER = {"type": "failover", "params": {"vhost": "/", "name": "hello"}, "reason": "because"}
-DISCARD = {"type": "discard", "params": {"vhost": "/", "name": "hello"}}
+DISCARD = {"type": "discard", "params": {"vhost": "/", "name": "orders.dead"}}
 
 
 class ApiClient:
@@ -196,22 +197,24 @@ def test_operations_are_started_read_and_canceled(api: Callable[..., ApiClient],
     assert len(api_client.get(f"{OPERATIONS_URL}?state=cancelled").json()["operations"]) == 1
 
 
-def test_destructive_operation_requires_reauthentication(api: Callable[..., ApiClient]) -> None:
+def test_destructive_operation_requires_reauthentication(
+    api: Callable[..., ApiClient], fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1)))
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
+    fake.put(queue("orders.dead", ready=1))
     assert api("operate").post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "insufficient-scope"
     api_client = api("admin")
     assert api_client.post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "reauthentication-required"
     assert api_client.post("/api/v1/reauthenticate", {"password": "wrong"}).status_code == 403
     assert api_client.post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "reauthentication-required"
     assert api_client.post("/api/v1/reauthenticate", {"password": PASSWORD}).status_code == 200
-    assert api_client.post(OPERATIONS_URL, DISCARD).json()["error"]["code"] not in (
-        "reauthentication-required",
-        "insufficient-scope",
-    )
+    assert api_client.post(OPERATIONS_URL, DISCARD).status_code == 201
     ApiToken.objects.update(reauthenticated=timezone.now() - timedelta(minutes=6))
     assert api_client.post(OPERATIONS_URL, DISCARD).json()["error"]["code"] == "reauthentication-required"
     drill = {"type": "drill", "params": {"fault": "kill", "vhost": "/", "name": "hello"}}
     assert api_client.post(OPERATIONS_URL, drill).json()["error"]["code"] == "reauthentication-required"
-    redrive = {"type": "redrive", "params": {"vhost": "/", "name": "hello"}}
+    redrive = {"type": "redrive", "params": {"vhost": "/", "name": "orders.dead"}}
     assert api_client.post(OPERATIONS_URL, redrive).json()["error"]["code"] == "reauthentication-required"
 
 

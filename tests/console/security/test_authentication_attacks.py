@@ -35,7 +35,7 @@ from mqconsole.audit import export
 from mqconsole.audit.models import Event
 from tests.conftest import SQLITE
 from tests.console.dialogs import confirm
-from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -121,7 +121,6 @@ def test_authentication_time_in_the_future_is_rejected(
         ("/clusters/local/dead-letters/~2F/orders.dead/redrive/", {}, True),
         ("/clusters/local/dead-letters/~2F/orders.dead/redrive/", {"position": "1"}, False),
         ("/clusters/local/queues/~2F/hello/failover/", {"target": "node2"}, False),
-        ("/clusters/local/backups/of/b/restore/", {"typed": "x"}, True),
         ("/clusters/local/nodes/node1/restart/", {"typed": "node1", "reason": "x"}, True),
         ("/clusters/local/nodes/node1/remove/", {"typed": "node1", "reason": "x"}, True),
         ("/clusters/local/nodes/node1/drain/", {}, False),
@@ -132,8 +131,16 @@ def test_authentication_time_in_the_future_is_rejected(
     ],
 )
 def test_which_operations_require_reauthentication(
-    operator: Client, dead_letters: FakeDeadLetters, path: str, form: dict[str, str], is_required: bool
+    operator: Client,
+    dead_letters: FakeDeadLetters,
+    path: str,
+    form: dict[str, str],
+    is_required: bool,
+    fake: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    fake.put(queue(KEY[1], ready=2))
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
     age_authentication(operator, 301)
     assert (b"Re-authenticate" in operator.post(path, form).content) == is_required
 

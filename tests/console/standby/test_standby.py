@@ -30,6 +30,7 @@ from mqconsole.accounts.models import User
 from mqconsole.audit.models import Event
 from tests.console.dialogs import confirm
 from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.console.fakes.dead_letters import FakeDeadLetters, make_dead_letter
 from tests.console.fakes.standby import INVITATION, UNPAIRED, other_site, standby_site
 from tests.timeouts import until
 
@@ -204,7 +205,11 @@ def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -
     fake.queues.clear()
     fake.standby().after_command = standby_site()
     invitation = INVITATION * 100
-    confirm(admin, reverse("standby-follow", args=("local",)), {"invitation": invitation})
+    confirm(
+        admin,
+        reverse("standby-follow", args=("local",)),
+        {"typed": row.name, "reason": "test", "invitation": invitation},
+    )
     assert fake.standby().calls == [("follow", invitation)]
     assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
 
@@ -245,7 +250,7 @@ def test_banner_follows_the_role(admin: Client, row: Cluster, fake: FakeCluster)
         ("purge", {"queues": [["/", "hello"]]}, True),
         ("publish", {"vhost": "/", "routing_key": "hello", "payload": "x"}, True),
         ("pause-queue", {"queues": [["/", "hello"]]}, True),
-        ("redrive", {"vhost": "/", "name": "hello"}, True),
+        ("redrive", {"vhost": "/", "name": "orders.dead"}, True),
         ("declare-exchange", {"vhost": "/", "name": "news", "type": "topic"}, True),
         ("delete-broker-user", {"user": "guest"}, True),
         ("start-demo", {}, True),
@@ -256,9 +261,15 @@ def test_banner_follows_the_role(admin: Client, row: Cluster, fake: FakeCluster)
     ],
 )
 def test_standby_refuses_changes_of_replicated_data(
-    row: Cluster, fake: FakeCluster, name: str, params: dict[str, Any], is_refused: bool
+    row: Cluster,
+    fake: FakeCluster,
+    name: str,
+    params: dict[str, Any],
+    is_refused: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    fake.put(queue("old", vhost=ROLLBACK_VHOST))
+    monkeypatch.setattr(fake, "dead_letters", lambda: FakeDeadLetters(make_dead_letter(1)))
+    fake.put(queue("hello", ready=1), queue("orders.dead"), queue("old", vhost=ROLLBACK_VHOST))
     fake.set_site(standby_site())
     assert ("read-only" in plan_of(row, name, **params).refusal) == is_refused
 
