@@ -208,7 +208,7 @@ def test_followed_invitation_is_never_stored(admin: Client, fake: FakeCluster) -
     confirm(
         admin,
         reverse("standby-follow", args=("local",)),
-        {"typed": row.name, "reason": "test", "invitation": invitation},
+        {"typed": fake.name, "reason": "test", "invitation": invitation},
     )
     assert fake.standby().calls == [("follow", invitation)]
     assert (Operation.objects.get().state, INVITATION in stored_text()) == ("done", False)
