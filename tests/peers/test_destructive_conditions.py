@@ -14,6 +14,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.adapters.interfaces.administration import PermissionRow
+from brokers.adapters.interfaces.cluster import Adapter
 from brokers.adapters.interfaces.histories import HistoryLimits
 from brokers.adapters.interfaces.shovels import Component, LinkKey
 from brokers.adapters.interfaces.topology import Exchange, PolicyRow, ResourceKind
@@ -178,8 +179,8 @@ def test_a_classic_queue_whose_node_is_down_is_not_taken_as_deleted(
                 cluster.snapshot()
 
 
-def test_a_stalled_quorum_queue_is_not_counted_as_empty(row: Cluster, rabbit: RabbitCluster) -> None:
-    cluster, name = row.adapter(), uuid4().hex
+def test_a_stalled_quorum_queue_is_not_counted_as_empty(cluster: Adapter, rabbit: RabbitCluster) -> None:
+    name = uuid4().hex
     with open_channel(rabbit.ports[0]) as channel:
         channel.queue_declare(name, durable=True, arguments={"x-queue-type": "quorum"})
         channel.basic_publish("", name, b"order")
@@ -193,8 +194,8 @@ def test_a_stalled_quorum_queue_is_not_counted_as_empty(row: Cluster, rabbit: Ra
             rabbit.control(0, "eval", f"sys:resume('%2F_{name}').")
 
 
-def test_dead_letters_that_wait_for_their_target_are_counted(row: Cluster, rabbit: RabbitCluster) -> None:
-    cluster, name = row.adapter(), uuid4().hex
+def test_dead_letters_that_wait_for_their_target_are_counted(cluster: Adapter, rabbit: RabbitCluster) -> None:
+    name = uuid4().hex
     arguments = {
         "x-queue-type": "quorum",
         "x-dead-letter-exchange": "missing",
