@@ -141,7 +141,10 @@ def test_a_policy_is_planned_set_changed_and_deleted(operator: Client, shop: Fak
 
 
 def test_policy_plan_reports_how_many_messages_are_dropped(operator: Client, shop: FakeCluster) -> None:
-    shop.put(queue("payments", ready=5500), queue("payments.old", ready=1200, dead_letter_exchange="dead"))
+    shop.put(
+        queue("payments", ready=5500, messages=5500),
+        queue("payments.old", ready=1200, messages=1200, dead_letter_exchange="dead"),
+    )
     fields = {"name": "few", "pattern": "^payments", "vhost": "/", "definition": "max-length: 1000"}
     preview = operator.post(
         reverse("policy-set", args=("local",)), {**fields, "dry_run": "1"}
