@@ -428,7 +428,9 @@ def test_restoring_a_queue_that_was_deleted_in_an_outage_is_a_risk(
     logs.queues["orders"].publish(b"during the outage")
     logs.delete("orders")
     create_archive(row)
-    monkeypatch.setattr(restore_queue._ArchivedQueue, "definitions", lambda *_: SimpleNamespace(lines=tuple))
+    monkeypatch.setattr(
+        restore_queue._ArchivedQueue, "definitions", lambda *_: SimpleNamespace(creatable=(), lines=tuple)
+    )
     monkeypatch.setattr(restore_queue.RestoreQueue, "transfers", lambda *_: ())
     kind = restore_queue.RestoreQueue()
     plan = kind.plan(row, row.adapter(), kind.load({"vhost": "/", "name": "orders"}))
