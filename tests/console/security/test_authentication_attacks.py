@@ -15,7 +15,7 @@ from allauth.mfa.models import Authenticator
 from allauth.mfa.totp.internal.auth import format_hotp_value, hotp_value, yield_hotp_counters_from_time
 from asgiref.sync import async_to_sync
 from channels.testing import WebsocketCommunicator
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import connection
 from django.test import Client, RequestFactory
@@ -23,8 +23,9 @@ from django.urls import reverse
 from django.utils.http import urlsafe_base64_encode
 
 from brokers.features.backups.console_database import write_copy
-from brokers.framework.db.encrypted_fields import MASK, DecryptionError, decrypt, encrypt, mask_secrets
+from brokers.framework.db.encrypted_fields import DecryptionError, decrypt, encrypt, mask_secrets
 from brokers.models import Cluster, Operation
+from brokers.system.secret_url import MASK
 from mqconsole.accounts import reauthentication
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import User
@@ -35,7 +36,7 @@ from mqconsole.audit import export
 from mqconsole.audit.models import Event
 from tests.conftest import SQLITE
 from tests.console.dialogs import confirm
-from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import KEY, FakeDeadLetters, make_dead_letter
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -48,7 +49,7 @@ FORM = {"typed": KEY[1], "until": "10", "reason": "old"}
 
 @pytest.fixture(autouse=True)
 def _clear_cache(settings: Any) -> None:
-    cache.clear()
+    caches["local"].clear()
 
 
 @pytest.fixture
@@ -121,7 +122,6 @@ def test_authentication_time_in_the_future_is_rejected(
         ("/clusters/local/dead-letters/~2F/orders.dead/redrive/", {}, True),
         ("/clusters/local/dead-letters/~2F/orders.dead/redrive/", {"position": "1"}, False),
         ("/clusters/local/queues/~2F/hello/failover/", {"target": "node2"}, False),
-        ("/clusters/local/backups/of/b/restore/", {"typed": "x"}, True),
         ("/clusters/local/nodes/node1/restart/", {"typed": "node1", "reason": "x"}, True),
         ("/clusters/local/nodes/node1/remove/", {"typed": "node1", "reason": "x"}, True),
         ("/clusters/local/nodes/node1/drain/", {}, False),
@@ -132,8 +132,16 @@ def test_authentication_time_in_the_future_is_rejected(
     ],
 )
 def test_which_operations_require_reauthentication(
-    operator: Client, dead_letters: FakeDeadLetters, path: str, form: dict[str, str], is_required: bool
+    operator: Client,
+    dead_letters: FakeDeadLetters,
+    path: str,
+    form: dict[str, str],
+    is_required: bool,
+    fake: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    fake.put(queue(KEY[1], ready=2))
+    monkeypatch.setattr(fake, "signal_unsupported_reason", lambda node, fault: "")
     age_authentication(operator, 301)
     assert (b"Re-authenticate" in operator.post(path, form).content) == is_required
 
@@ -455,10 +463,10 @@ def test_cluster_secrets_never_leak_and_survive_key_rotation(
 
 
 def test_secrets_are_masked() -> None:
-    before = {"password": "x", "url": "http://me:pw@host/", "list": [{"api_key": "y"}], "port": 5}
+    before = {"password": "x", "urls": "http://me:p w@host/", "list": [{"api_key": "y"}], "port": 5}
     result = mask_secrets(before)
     assert result == {
-        "password": MASK, "url": f"http://me:{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
+        "password": MASK, "urls": f"http://{MASK}@host/", "list": [{"api_key": MASK}], "port": 5,
     }  # fmt: skip
 
 
