@@ -71,7 +71,7 @@ class Drill(BackgroundOperation[DrillParameters]):
         if params.fault != "transfer":
             effects += [
                 Effect("interrupt", "node", count=Count.estimated(len(nodes))),
-                *node_loss_effects(snapshot.queues, *nodes),
+                *node_loss_effects(cluster, *nodes),
             ]
         return Plan(tuple(lines), tuple(warnings), basis, resolved, effects=effects)
 

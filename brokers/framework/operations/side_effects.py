@@ -19,6 +19,7 @@ from brokers.adapters.republishing import MessageSummary
 from brokers.domain.counts import UNKNOWN
 from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
 from brokers.domain.effects import Action, Effect, side_effect
+from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, in_memory_queues
 from brokers.framework.operations.conservation import Transfer, overflow_risks, recount_length_limited_queues
@@ -100,8 +101,12 @@ def disconnection_effects(queues: Iterable[Queue], *nodes: str) -> Iterator[Effe
             yield from queue_deletions([queue], "drop")
 
 
-def node_loss_effects(queues: Sequence[Queue], *nodes: str) -> list[Effect]:
+def node_loss_effects(cluster: Cluster, *nodes: str) -> list[Effect]:
     """Return the loss of the queues that do not survive a stop of ``nodes``."""
+    try:
+        queues = cluster.snapshot().queues
+    except ClusterError:  # A repair must work without a majority, but cannot know the queues then.
+        return [Effect("drop", "queue", count=UNKNOWN), Effect("drop", "message", count=UNKNOWN)]
     lost = [queue for node in nodes for queue in in_memory_queues(queues, node) if not queue.is_internal]
     return list(dict.fromkeys((*queue_deletions(lost, "drop"), *disconnection_effects(queues, *nodes))))
 

@@ -337,7 +337,7 @@ class RestartNode(BackgroundOperation[NodeProcessParameters]):
             tuple(_restart_warnings(snapshot, name)),
             {"pid": node.pid},
             params.replace(pid=node.pid),
-            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(cluster, name)],
         )
 
     def steps(
@@ -431,7 +431,7 @@ class KillNode(OperationType[NodeProcessParameters]):
             tuple(_kill_warnings(process, snapshot)),
             basis,
             params.replace(pid=process.pid),
-            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(snapshot.queues, name)],
+            effects=[Effect("interrupt", "node", name=name), *node_loss_effects(cluster, name)],
         )
 
     def run(self, cluster: Cluster, params: NodeProcessParameters, report: Report) -> dict[str, Any]:

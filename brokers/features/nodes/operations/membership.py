@@ -360,7 +360,7 @@ class RemoveNode(BackgroundOperation[NodeParameters]):
                     "helm upgrade instead."
                 )
             )
-        effects = [Effect("delete", "node", name=name), *node_loss_effects(snapshot.queues, name)]
+        effects = [Effect("delete", "node", name=name), *node_loss_effects(cluster, name)]
         return Plan(
             tuple(_membership_lines(snapshot, name, hosted)), tuple(warnings), basis, params, effects=effects
         )
@@ -737,7 +737,7 @@ class ConsolidateNodes(BackgroundOperation[MembershipParameters]):
         in_memory = [queue for name in names for queue in in_memory_queues(snapshot.queues, name)]
         effects = [
             *(Effect("delete", "node", name=name) for name in names),
-            *node_loss_effects(snapshot.queues, *names),
+            *node_loss_effects(cluster, *names),
         ]
         return Plan(
             lines,
