@@ -99,6 +99,10 @@ class Topology(ABC):
         policies, matcher = [*self.policies(), *extra], self.policy_matcher()
         return {queue.key: behavior_of(queue, matcher.definition(queue, policies)) for queue in queues}
 
+    def has_fixed_ttl(self) -> bool:
+        """Return whether queued messages keep their TTL when a policy changes it."""
+        return True
+
     def route_all(self, vhost: str, exchange: str, routing_keys: Iterable[str]) -> Iterator[RoutingResult]:
         """Yield the queues that a message would be routed to, for each of ``routing_keys``."""
         return (self.route(vhost, exchange, key) for key in routing_keys)
@@ -128,7 +132,7 @@ class Topology(ABC):
     @abstractmethod
     def delete_queue(
         self, queue: QueueKey, *, if_empty: bool = False, if_unused: bool = False, force: bool = False
-    ) -> int:
+    ) -> int | None:
         """Delete a queue and return its ready message count. Raise ``RequestRejected`` if a condition fails.
 
         The embedded cluster deletes a queue that is fenced or has no leader only with ``force``. RabbitMQ always
@@ -146,8 +150,8 @@ class Topology(ABC):
         return []
 
     @abstractmethod
-    def purge(self, queue: QueueKey) -> int:
-        """Remove all ready messages and return their number. Unacked messages stay."""
+    def purge(self, queue: QueueKey) -> int | None:
+        """Remove all ready messages and return their number, if it is known. Unacked messages stay."""
 
     @abstractmethod
     def declare_exchange(self, exchange: Exchange) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 
 from pydantic import Field
@@ -11,9 +12,12 @@ from pydantic import Field
 from brokers import models
 from brokers.adapters.interfaces.administration import PermissionRow, TopicPermissionRow, User, VHost
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.statistics import total
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
+from brokers.adapters.listing import ALL, all_rows
+from brokers.domain.counts import UNKNOWN, Count
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound
-from brokers.domain.types import MAX_BYTES, sum_stored_bytes
+from brokers.domain.types import MAX_BYTES, count_messages, sum_stored_bytes
 from brokers.features.connections.operations import CLOSE_TIMEOUT_S, open_connections, still_open_problems
 from brokers.framework.operations.base import (
     AccessOperation,
@@ -24,17 +28,20 @@ from brokers.framework.operations.base import (
     refuse_if,
 )
 from brokers.framework.operations.bulk import unknown_count_warnings
-from brokers.framework.operations.federation_risks import vhost_deletion_risks
 from brokers.framework.operations.parameters import (
     Name,
     Names,
     NonNegativeInt,
     Parameters,
     Secret,
-    TransferParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import FinalProblem, differences, format_value, verify_deleted
+from brokers.framework.operations.side_effects import (
+    disconnection_effects,
+    queue_deletions,
+    vhost_deletion_risks,
+)
 from brokers.text.formatting import size
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
 from brokers.text.translatable import gettext as _
@@ -145,7 +152,8 @@ class SetVHost(AccessOperation[SetVHostParameters]):
                     "roughly doubles the load. Disable tracing when you are done."
                 )
             )
-        return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params)
+        effects = [Effect("change" if before else "create", "vhost", params.vhost, params.vhost)]
+        return Plan(tuple(lines), tuple(warnings), {"exists": before is not None}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetVHostParameters, report: Report) -> dict[str, Any]:
         administration, name = cluster.administration(), params.vhost
@@ -179,22 +187,16 @@ class SetVHost(AccessOperation[SetVHostParameters]):
         return text % str(result["vhost"])
 
 
-class DeleteVHostParameters(TransferParameters, VHostParameters):
-    pass
-
-
-class DeleteVHost(AccessOperation[DeleteVHostParameters]):
+class DeleteVHost(AccessOperation[VHostParameters]):
     """Deletes a virtual host and everything in it."""
 
     name: ClassVar[str] = "delete-vhost"
     title = gettext_lazy("Delete virtual host")
     success_message = gettext_noop("Deleted virtual host %(vhost)s.")
-    parameter_model = DeleteVHostParameters
+    parameter_model = VHostParameters
     target_template = "{vhost}"
 
-    def plan(
-        self, row: models.Cluster, cluster: Cluster, params: DeleteVHostParameters
-    ) -> Plan[DeleteVHostParameters]:
+    def plan(self, row: models.Cluster, cluster: Cluster, params: VHostParameters) -> Plan[VHostParameters]:
         name = params.vhost
         vhost = find_vhost(cluster, name)
         if vhost is None:
@@ -208,7 +210,7 @@ class DeleteVHost(AccessOperation[DeleteVHostParameters]):
                 % {"name": name, "argument": shlex.quote(name)}
             )
         queues = [queue for queue in cluster.snapshot().queues if queue.vhost == name]
-        messages = total(queue.messages for queue in queues)
+        messages = count_messages(queues).value
         lines = (
             format_plural(
                 "%(count)s queue will be deleted with all of its messages (currently %(messages)s).",
@@ -227,15 +229,26 @@ class DeleteVHost(AccessOperation[DeleteVHostParameters]):
             _("This cannot be undone, except by restoring an earlier backup."),
             *unknown_count_warnings(queues),
         )
+        exchanges = all_rows(cluster.topology().exchanges, replace(ALL, vhost=name))
         basis = {"queues": sorted([queue.name, queue.group] for queue in queues)}
-        return Plan(lines, warnings, basis, params, risks=vhost_deletion_risks(cluster, name))
+        effects = [
+            Effect("delete", "vhost", name, name),
+            *queue_deletions(queues),
+            *(
+                Effect("delete", "message", name, item.name, UNKNOWN)
+                for item in exchanges
+                if item.type == DELAYED_EXCHANGE_TYPE
+            ),
+            *vhost_deletion_risks(cluster, name),
+        ]
+        return Plan(lines, warnings, basis, params, effects=effects)
 
-    def run(self, cluster: Cluster, params: DeleteVHostParameters, report: Report) -> dict[str, Any]:
+    def run(self, cluster: Cluster, params: VHostParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_vhost(params.vhost)
         return {"vhost": params.vhost}
 
     def verify_result(
-        self, cluster: Cluster, params: DeleteVHostParameters, result: Mapping[str, Any]
+        self, cluster: Cluster, params: VHostParameters, result: Mapping[str, Any]
     ) -> Iterable[str]:
         return verify_deleted(params.vhost, find_vhost(cluster, params.vhost))
 
@@ -253,6 +266,21 @@ def require_user(cluster: Cluster, name: str) -> User:
     if user is None:
         raise NotFound(_("User %s does not exist.") % name)
     return user
+
+
+def _temporary_queue_losses(cluster: Cluster, user: str, vhost: str | None = None) -> Iterator[Effect]:
+    """Yield the loss of the queues that can end if the broker closes or cancels the clients of ``user``."""
+    if vhosts := {
+        client.vhost for client in open_connections(cluster, user) if vhost in (None, client.vhost)
+    }:
+        yield from disconnection_effects(
+            queue for queue in cluster.snapshot().queues if queue.vhost in vhosts
+        )
+
+
+def _disconnection(cluster: Cluster, user: User) -> Iterator[Effect]:
+    yield Effect("interrupt", "connection", count=Count.estimated(user.connections))
+    yield from _temporary_queue_losses(cluster, user.name)
 
 
 class UserParameters(Parameters):
@@ -298,7 +326,13 @@ class SetBrokerUser(AccessOperation[SetBrokerUserParameters]):
             tuple(_plan_warnings(before, params)),
             {"tags": None if before is None else list(before.tags)},
             params,
+            effects=[Effect("change" if before else "create", "user", name=params.user)],
         )
+
+    def side_effects(
+        self, row: models.Cluster, cluster: Cluster, params: SetBrokerUserParameters
+    ) -> Iterable[Effect]:
+        return () if params.password is None else _temporary_queue_losses(cluster, params.user)
 
     def run(self, cluster: Cluster, params: SetBrokerUserParameters, report: Report) -> dict[str, Any]:
         administration, name = cluster.administration(), params.user
@@ -406,7 +440,8 @@ class SetUserLimits(AccessOperation[SetUserLimitsParameters]):
             max_connections := after.get("max-connections")
         ) is not None and user.connections > max_connections:
             warnings.append(_("The user has more connections than the limit allows. They stay open."))
-        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params)
+        effects = [Effect("change", "user", name=params.user)]
+        return Plan(lines, tuple(warnings), {"before": dict(user.limits)}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetUserLimitsParameters, report: Report) -> dict[str, Any]:
         name, limits = params.user, params.changes()
@@ -448,7 +483,13 @@ class DeleteBrokerUser(AccessOperation[UserParameters]):
             if any(ADMINISTRATOR in user.tags for user in others)
             else (_("No other user of the broker is an administrator."),)
         )
-        return Plan(lines, warnings, {"user": broker_user.name, "tags": list(broker_user.tags)}, params)
+        return Plan(
+            lines,
+            warnings,
+            {"user": broker_user.name, "tags": list(broker_user.tags)},
+            params,
+            effects=[Effect("delete", "user", name=params.user), *_disconnection(cluster, broker_user)],
+        )
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         cluster.administration().delete_user(params.user)
@@ -498,7 +539,8 @@ class DisableBrokerUser(AccessOperation[UserParameters]):
             ADMINISTRATOR in other.tags and other.has_password for other in others
         )
         warnings = (_("No other user of the broker is an administrator."),) if is_last_administrator else ()
-        return Plan(lines, warnings, {"user": user.name}, params)
+        effects = [Effect("change", "user", name=params.user), *_disconnection(cluster, user)]
+        return Plan(lines, warnings, {"user": user.name}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         before, connections = require_user(cluster, params.user), _connection_ids(cluster, params.user)
@@ -537,7 +579,7 @@ class CloseUserConnections(AccessOperation[UserParameters]):
             _("Unacked messages will be requeued and redelivered."),
         )
         warnings = (_("Most clients reconnect immediately. Disable the user to prevent this."),)
-        return Plan(lines, warnings, {"user": user.name}, params)
+        return Plan(lines, warnings, {"user": user.name}, params, effects=list(_disconnection(cluster, user)))
 
     def run(self, cluster: Cluster, params: UserParameters, report: Report) -> dict[str, Any]:
         connections = _connection_ids(cluster, params.user)
@@ -691,7 +733,10 @@ class SetPermission(AccessOperation[SetPermissionParameters]):
                 % {"configure": before.configure, "write": before.write, "read": before.read}
             )
         basis = {"before": _patterns(before, PERMISSION_PATTERNS)}
-        return Plan(tuple(lines), (), basis, params)
+        effects = [Effect("change", "permission", params.vhost, params.user)]
+        if before and before.read != params.read:
+            effects += _temporary_queue_losses(cluster, params.user, params.vhost)
+        return Plan(tuple(lines), (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().set_permission(PermissionRow(**params.public_values()))
@@ -719,11 +764,16 @@ class ClearPermission(AccessOperation[PermissionParameters]):
         permissions = cluster.administration().permissions(user=params.user, vhost=params.vhost)
         if not permissions:
             raise NotFound(_("%(user)s has no permissions in %(vhost)s.") % dict(params))
+        effects = [
+            Effect("delete", "permission", params.vhost, params.user),
+            *_temporary_queue_losses(cluster, params.user, params.vhost),
+        ]
         return Plan(
             (_("%(user)s will no longer be able to connect to virtual host %(vhost)s.") % dict(params),),
             (_("Clients that connect to this virtual host as this user will be refused."),),
             {"before": _patterns(permissions[0], PERMISSION_PATTERNS)},
             params,
+            effects=effects,
         )
 
     def run(self, cluster: Cluster, params: PermissionParameters, report: Report) -> dict[str, Any]:
@@ -759,7 +809,8 @@ class SetTopicPermission(AccessOperation[SetTopicPermissionParameters]):
             _("Routing keys allowed for binding: %s.") % _describe_pattern(params.read),
         )
         basis = {"before": _patterns(before, TOPIC_PATTERNS)}
-        return Plan(lines, (), basis, params)
+        effects = [Effect("change", "permission", params.vhost, params.user)]
+        return Plan(lines, (), basis, params, effects=effects)
 
     def run(self, cluster: Cluster, params: SetTopicPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().set_topic_permission(TopicPermissionRow(**params.public_values()))
@@ -793,7 +844,8 @@ class ClearTopicPermission(AccessOperation[TopicPermissionParameters]):
             _("%(user)s will be able to use any routing key on exchange %(exchange)s in %(vhost)s.")
             % dict(params),
         )
-        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params)
+        effects = [Effect("delete", "permission", params.vhost, params.user)]
+        return Plan(lines, (), {"before": _patterns(before, TOPIC_PATTERNS)}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: TopicPermissionParameters, report: Report) -> dict[str, Any]:
         cluster.administration().clear_topic_permission(params.user, params.vhost, params.exchange)

@@ -17,12 +17,12 @@ from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
 from brokers.adapters.interfaces.topology import QueueBehavior
 from brokers.adapters.republishing import ClientPublisher, properties_of
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.features.moves.planning import clients_reaching
 from brokers.framework.operations.cluster_checks import format_names
-from brokers.framework.operations.parameters import Internal, TransferParameters
-from brokers.framework.operations.risks import Risk
+from brokers.framework.operations.parameters import Internal, Parameters
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
@@ -79,7 +79,7 @@ class InspectionResult:
         return frozenset(self.priorities)
 
 
-class InspectedParameters(TransferParameters):
+class InspectedParameters(Parameters):
     """The parameters of an operation that reads a queue's messages in advance to check that moving them is safe."""
 
     contents: Internal[dict[str, InspectionResult]] = Field(
@@ -96,7 +96,9 @@ def as_json(contents: Mapping[str, InspectionResult]) -> dict[str, Any]:
 
 def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, InspectionResult]:
     """Read the message properties of each queue where that is harmless. ``queues`` must have exact counts."""
-    contents = {queue.name: InspectionResult(is_complete=queue.messages == 0) for queue in queues}
+    contents = {
+        queue.name: InspectionResult(is_complete=not queue.message_count.may_be_positive) for queue in queues
+    }
     filled = [queue for queue in queues if queue.ready]
     if not filled:
         return contents
@@ -117,7 +119,7 @@ def inspect_queues(cluster: Cluster, queues: Sequence[Queue]) -> dict[str, Inspe
                     break
     for queue in filled:
         entry = contents[queue.name]
-        entry.has_unread_backlog = not entry.is_complete and entry.inspected < (queue.ready or 0)
+        entry.has_unread_backlog = not entry.is_complete and entry.inspected < queue.ready_count.known_part
     return contents
 
 
@@ -163,9 +165,9 @@ def consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionRe
 
 
 def _consume_and_requeue(client: AmqpClient, queue: Queue, contents: InspectionResult) -> Iterator[None]:
-    ready = queue.ready or 0
+    ready = queue.ready_count.known_part
     # Without statistics the size of the messages is unknown until the first batch has been read.
-    size = (queue.bytes or 0) // (queue.messages or 1) or BATCH_BYTES // 10
+    size = queue.byte_count.known_part // (queue.messages or 1) or BATCH_BYTES // 10
     while contents.inspected < ready:
         prefetch = max(1, min(BATCH_SIZE, BATCH_BYTES // size, ready - contents.inspected))
         # Cancelling a consumer keeps its deliveries unacknowledged, so the next consumer receives the next batch.
@@ -189,7 +191,7 @@ def alteration_risks(
     queues: Iterable[Queue],
     contents: Mapping[str, InspectionResult],
     publishers: Sequence[Endpoint],
-) -> Iterator[Risk]:
+) -> Iterator[Effect]:
     """Yield a warning for each queue whose messages could lose properties when moved over AMQP 0-9-1.
 
     ``publishers`` is the result of ``Shovels.lossy_publishers``.
@@ -201,13 +203,15 @@ def alteration_risks(
                 "%(queue)s: it holds AMQP 1.0 messages, which lose properties in a transfer over AMQP 0-9-1. "
                 "Let consumers empty the queue first."
             )
-            yield Risk("alteration", text % values)
+            yield side_effect("alter", "amqp-0-9-1", text % values, queue.key)
         elif clients := clients_reaching(queue, publishers, cluster.topology()):
             text = _(
                 "%(queue)s: messages from %(clients)s can lose properties in a transfer over AMQP 0-9-1. "
                 "Stop these publishers and let consumers empty the queue first."
             )
-            yield Risk("alteration", text % {**values, "clients": format_names(clients)})
+            yield side_effect(
+                "alter", "amqp-0-9-1", text % {**values, "clients": format_names(clients)}, queue.key
+            )
 
 
 def describe_inspection(cluster: Cluster, contents: Mapping[str, InspectionResult]) -> Iterator[str]:

@@ -16,11 +16,12 @@ from typing import Any, Final, TypedDict, final
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
-from brokers.adapters.queue_behavior import Priorities
+from brokers.adapters.queue_behavior import Priorities, is_stricter
+from brokers.domain.counts import Count
+from brokers.domain.effects import Action, Effect, side_effect
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.operations.base import BackgroundOperation, Job
 from brokers.framework.operations.parameters import P
-from brokers.framework.operations.risks import Risk, RiskType
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
@@ -87,7 +88,6 @@ class Baseline(TypedDict):
 class MessageTransfer(BackgroundOperation[P]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
-    changes_replicated_data = True
     can_be_partial = True
     confinement_note = gettext_noop(
         "Your role is limited to some queues, so a message that is imported or sent to another queue "
@@ -109,8 +109,12 @@ class MessageTransfer(BackgroundOperation[P]):
         return ()
 
     @final
-    def assess_risks(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Risk]:
+    def side_effects(self, row: models.Cluster, cluster: Cluster, params: P) -> Iterable[Effect]:
         return [risk for transfer in self.transfers(row, cluster, params) for risk in preflight(transfer)]
+
+    def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P]) -> Iterable[Effect]:
+        """Return nothing: the steps check their destinations, because only they know what remains to be sent."""
+        return ()
 
     @final
     def verify_result(self, cluster: Cluster, params: P, result: Mapping[str, Any]) -> Iterable[str]:
@@ -122,31 +126,44 @@ class MessageTransfer(BackgroundOperation[P]):
         return [*counts, *self.other_problems(cluster, params, result)]
 
 
-def preflight(transfer: Transfer) -> Iterator[Risk]:
+def preflight(transfer: Transfer) -> Iterator[Effect]:
     """Yield the ways in which the destination could lose or reorder the messages of ``transfer``."""
     if transfer.messages == 0:
         return
     name = queue_name(*transfer.destination.key)
-    checks: tuple[tuple[RiskType, Callable[[Transfer], str]], ...] = (
-        ("loss", _length_risk),
-        ("loss", _ttl_risk),
-        ("loss", _expiry_risk),
-        ("loss", _deduplication_risk),
-        ("loss", _delivery_limit_risk),
-        ("loss", _dead_letter_risk),
-        ("loss", _last_value_risk),
-        ("reordering", _priority_risk),
-        ("reordering", _retry_risk),
-        ("duplication", _fan_out_risk),
-        ("alteration", _conversion_risk),
+    settings = transfer.behavior.settings
+    limits = "/".join(str(limit) for limit in (settings.max_length, settings.max_bytes) if limit is not None)
+    # A cause includes its limit, so that accepting it does not accept a limit that is set later.
+    checks: tuple[tuple[Action, str, Callable[[Transfer], str]], ...] = (
+        ("drop", f"{settings.overflow}={limits}", _length_risk),
+        ("drop", f"message-ttl={transfer.behavior.ttl}", _ttl_risk),
+        ("drop", f"expires={settings.expires}", _expiry_risk),
+        ("drop", "deduplication", _deduplication_risk),
+        ("drop", f"delivery-limit={settings.delivery_limit}", _delivery_limit_risk),
+        ("drop", "dead-letter-exchange", _dead_letter_risk),
+        ("drop", "last-value", _last_value_risk),
+        ("reorder", "priority", _priority_risk),
+        ("reorder", "retry", _retry_risk),
+        ("duplicate", "fan-out", _fan_out_risk),
+        ("alter", "amqp-0-9-1", _conversion_risk),
     )
-    for risk_type, check in checks:
+    for action, cause, check in checks:
         if text := check(transfer):
-            yield Risk(risk_type, _("%(queue)s: %(text)s") % {"queue": name, "text": text})
+            yield side_effect(
+                action,
+                cause,
+                _("%(queue)s: %(text)s") % {"queue": name, "text": text},
+                transfer.destination.key,
+            )
+
+
+def overflow_risks(transfer: Transfer) -> list[Effect]:
+    """Return the risk that ``transfer`` displaces older messages from its destination, if any."""
+    return [risk for risk in preflight(transfer) if risk.cause.startswith(Overflow.DROP_HEAD)]
 
 
 def _last_value_risk(transfer: Transfer) -> str:
-    if transfer.destination.mqtt_role != "retained" or not transfer.messages:
+    if transfer.destination.mqtt_role != "retained":
         return ""
     return _("it keeps one message per MQTT topic, so each message replaces the retained one or is dropped.")
 
@@ -186,7 +203,9 @@ def recount_length_limited_queues(
 
     deadline = time.monotonic() + STATISTICS_TIMEOUT_S
     with cluster.batch():
-        queues = [cluster.recount(queue) if behaviors[queue.key].is_bounded else queue for queue in queues]
+        bounded = [queue for queue in queues if behaviors[queue.key].is_bounded]
+        counted = {queue.key: queue for queue in cluster.recount_all(bounded)}
+        queues = [counted.get(queue.key, queue) for queue in queues]
         while waits_for_sizes and any(map(lacks_size, queues)) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
             queues = [
@@ -196,10 +215,10 @@ def recount_length_limited_queues(
 
 
 def baseline_of(queue: Queue) -> Baseline:
-    """Record the counts of a destination queue before a transfer. An unknown message count is stored as 0."""
+    """Record the counts of a destination queue before a transfer. The depth is a lower bound."""
     return Baseline(
         time=time.time(),
-        depth=_depth(queue) or 0,
+        depth=_depth(queue).known_part,
         bytes=queue.bytes,
         term=queue.term,
         counts=dict(queue.counts),
@@ -221,8 +240,10 @@ def compare_destination_depth(
     on the preflight's prediction. ``is_upper_bound`` means that fewer messages may have been sent, ``is_locked``
     that no client could connect. A shortfall is not reported if consumers or an unchanged TTL explain it.
     """
-    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages or 0
-    name, depth = queue_name(*queue.key), _depth(queue)
+    queue, behavior, sent = transfer.destination, transfer.behavior, transfer.messages
+    name, depth = queue_name(*queue.key), _depth(queue).value
+    if sent is None:
+        return CountComparison(name, baseline["depth"], None)
     conserved = CountComparison(name, sent, sent)
     if queue.mqtt_role:  # The depth hides arrivals. The broker reports messages without a recipient.
         return conserved
@@ -230,9 +251,11 @@ def compare_destination_depth(
     shortfall = CountComparison(name, baseline["depth"] + sent, depth)
     if not sent or (depth is not None and depth >= shortfall.expected) or _was_consumed(queue, baseline):
         return conserved
+    if depth is None:
+        return shortfall
     before = replace(queue, messages=baseline["depth"], bytes=baseline["bytes"])
     drops_head = behavior.settings.overflow is Overflow.DROP_HEAD
-    is_full = behavior.settings.max_length is not None and (depth or 0) >= behavior.settings.max_length
+    is_full = behavior.settings.max_length is not None and depth >= behavior.settings.max_length
     if is_full and drops_head and not is_upper_bound:
         return shortfall
     limit = exceeded_limit(replace(transfer, destination=before))
@@ -249,8 +272,8 @@ def compare_destination_depth(
     return shortfall if is_locked or _has_no_removals(queue, baseline) else conserved
 
 
-def _depth(queue: Queue) -> int | None:
-    return queue.messages if queue.type == "stream" else queue.ready
+def _depth(queue: Queue) -> Count:
+    return queue.message_count if queue.type == "stream" else queue.ready_count
 
 
 def _was_consumed(queue: Queue, baseline: Baseline) -> bool:
@@ -294,7 +317,7 @@ def exceeded_limit(transfer: Transfer) -> str:
     max_bytes = settings.retention_bytes if settings.stream else settings.max_bytes
     # Unacknowledged messages count, because a consumer can return them at any time.
     for name, limit, present, added in (
-        ("max-length", settings.max_length, queue.messages, transfer.messages),
+        ("max-length", settings.max_length, queue.message_count.value, transfer.messages),
         (
             "max-length-bytes",
             max_bytes if transfer.behavior.is_bounded else None,
@@ -336,13 +359,9 @@ def _length_risk(transfer: Transfer) -> str:
     return ""
 
 
-def _is_stricter(limit: int | None, before: int | None) -> bool:
-    return limit is not None and (before is None or limit < before)
-
-
 def _ttl_risk(transfer: Transfer) -> str:
     ttl = transfer.behavior.ttl
-    if not _is_stricter(ttl, transfer.source.ttl if transfer.source else None):
+    if not is_stricter(ttl, transfer.source.ttl if transfer.source else None):
         return ""
     return _("its messages expire after %s ms. Raise or remove the TTL first.") % f"{ttl:,}"
 
@@ -350,7 +369,7 @@ def _ttl_risk(transfer: Transfer) -> str:
 def _expiry_risk(transfer: Transfer) -> str:
     expires = transfer.behavior.settings.expires
     before = transfer.source.settings.expires if transfer.source else None
-    if transfer.destination.consumers or not _is_stricter(expires, before):
+    if transfer.destination.consumers or not is_stricter(expires, before):
         return ""
     return _("it is deleted after %s ms without consumers. Remove 'expires' first.") % f"{expires:,}"
 
@@ -370,7 +389,7 @@ def _delivery_limit_risk(transfer: Transfer) -> str:
         return ""
     if settings.dead_letter_exchange is not None:
         return ""
-    if not _is_stricter(settings.delivery_limit, source.settings.delivery_limit):
+    if not is_stricter(settings.delivery_limit, source.settings.delivery_limit):
         return ""
     return (
         _(

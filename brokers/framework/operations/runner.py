@@ -12,9 +12,16 @@ from django.db import IntegrityError, transaction
 from django.db.models import Q, QuerySet
 from django.utils import timezone, translation
 
+from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.framework.db import leases
-from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
+from brokers.framework.operations import (
+    OPERATION_TYPES,
+    background_type_names,
+    guard,
+    requirements_of,
+    worker,
+)
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.confinement import adapter_for
@@ -67,12 +74,14 @@ def confirm(
     """Record that ``created_by`` confirmed ``plan``, without changing the cluster.
 
     Raises ``AlreadyInProgress``, and ``AccessDenied`` if ``created_by`` or the principal of ``cluster`` lacks a
-    required permission.
+    required permission. ``guard.authorize_effects`` can raise too.
     """
     principal = cluster.principal or (None if created_by is None else Principal(created_by))
     username = "" if created_by is None else created_by.get_username()
     plan = replace(plan, params=kind.with_requester(kind.load(plan.params), username, reason))
     authorize(principal, cluster.slug, kind.requirements(cluster, plan.params))
+    refuse_if(plan.refusal)
+    guard.authorize_effects(principal, plan.effects)
     if principal is not None and not principal.scope(OPERATE, cluster.slug).is_whole_cluster:
         plan = replace(plan, params=plan.params.replace(is_confined=True))
     kind = kind.executor_for(plan.params)
@@ -87,7 +96,7 @@ def confirm(
                 cluster=cluster,
                 target=target,
                 params=plan.params.as_json(),
-                plan=plan.as_json(),
+                plan=plan.as_json() | guard.record_authorizer(principal),
                 state=Operation.State.CONFIRMED,
                 created_by=created_by,
                 reason=reason,
@@ -116,7 +125,6 @@ def plan_and_confirm(
 ) -> Operation:
     """Plan and confirm an operation without showing the plan. Raises ``ClusterError`` if it is refused."""
     plan = kind.plan(cluster, cluster.adapter(), kind.load(params))
-    refuse_if(plan.refusal)
     return confirm(kind, cluster, plan, **options)
 
 
@@ -196,7 +204,8 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
 
     try:
         cluster, params = adapter_for(operation), kind.load(operation.params)
-        outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
+        with forbid_statistics():
+            outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
         operation.state, operation.error = Operation.State.FAILED, str(error)
         span.set_error(str(error))

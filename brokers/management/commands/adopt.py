@@ -32,6 +32,7 @@ from brokers.models import Cluster, Operation
 from brokers.system.environment import env
 from brokers.system.network import safe_http
 from brokers.text import plurals
+from brokers.text.formatting import number
 from brokers.text.naming import replace_unprintable
 
 BLOCKED_EXIT_STATUS: Final = 3
@@ -202,13 +203,13 @@ class Command(BaseCommand):
             usage = read_usage(self._row.adapter()).get(vhost)
             # The usage omits streams and links, so a virtual host that the user has named always runs.
             is_due = vhost == self._options["vhost"] or not MigrationState(self._row).is_migrated(vhost)
-            if usage and (is_due or usage.messages or usage.clients):
+            if usage and (is_due or usage.messages != 0 or usage.clients):
                 self._run(MIGRATE, {"vhost": vhost})
 
     def _run(self, name: str, values: Mapping[str, Any]) -> None:
         """Resume the open operation of type ``name``, or else confirm a new one, and run it to its end."""
         operation = MigrationState(self._row).find_open(name, values.get("vhost"))
-        if operation and set(self._options["accept_risk"]) - set(operation.params.get("accept_risks", ())):
+        if operation and self._options["accept_risk"]:  # An earlier acceptance covers only the earlier plan.
             self._print(
                 f"To accept further risks, operation {operation.pk} will be canceled and planned again."
             )
@@ -272,7 +273,7 @@ def _format_list(items: Iterable[str], indent: str = "  ", marker: str = "- ") -
 
 
 def format_assessment(assessment: Assessment) -> str:
-    counts = ", ".join(f"{name}: {count:,}" for name, count in assessment.counts.items())
+    counts = ", ".join(f"{name}: {number(count)}" for name, count in assessment.counts.items())
     lines = [f"RabbitMQ {assessment.version} ({counts})"]
     if assessment.unavailable_reason:
         lines.append("The embedded cluster is not running, so this compares RabbitMQ with its settings.")

@@ -23,6 +23,9 @@ from brokers.backup_storage.manifest import Manifest, SkippedQueue, read_manifes
 from brokers.backup_storage.selection import BackupScope, Selection, describe_selection
 from brokers.backup_storage.store import Store
 from brokers.domain.content import SourceKey
+from brokers.domain.counts import Count
+from brokers.domain.effects import Effect, side_effect
+from brokers.domain.types import Queue, count_messages
 from brokers.features.backups import console_database
 from brokers.features.backups.archive.extract import extract
 from brokers.features.backups.consistent_cut import list_sources
@@ -49,7 +52,6 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import format_names, format_queue_names, unsupported_reason
 from brokers.framework.operations.conservation import conversion_notice
 from brokers.framework.operations.parameters import ClusterParameters, Internal, Names, Parameters, QueueKeys
-from brokers.framework.operations.risks import Risk
 from brokers.framework.permissions.authorization import ALL_CLUSTERS, CLUSTER, Access, Resource
 from brokers.text import plurals
 from brokers.text.formatting import duration, format_utc, size
@@ -100,16 +102,18 @@ class BackUp(BackgroundOperation[BackUpParameters]):
         queues = cluster.snapshot().queues
         included, excluded = (
             list_sources(queues, content, backup_scope),
-            list_skipped_queues(queues, content, backup_scope),
+            {(skipped.vhost, skipped.name) for skipped in list_skipped_queues(queues, content, backup_scope)},
         )
         resolved = params.replace(name=f"{row.slug}-{timezone.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}")
         if selection and len(included) + len(excluded) < len(selection):
             raise PreconditionFailed(gettext("Some of the selected queues no longer exist."))
         delayed = sum(len(key) > 2 for key in included)
         numbers = {
-            "messages": plurals.messages(sum(source.messages for source in included.values())),
+            "messages": plurals.messages(
+                Count.total(source.message_count for source in included.values()).value
+            ),
             "queues": plurals.queues(len(included) - delayed),
-            "size": size(sum(source.bytes or 0 for source in included.values())),
+            "size": size(Count.total(source.byte_count for source in included.values()).value),
             "store": store.url,
         }
         uses_history = backs_up_history(cluster)
@@ -162,14 +166,19 @@ class BackUp(BackgroundOperation[BackUpParameters]):
                     delayed,
                 )
             )
-        warnings = list(_exclusion_warnings(excluded, uses_history=uses_history))
+        warnings = list(
+            _exclusion_warnings(
+                [queue for queue in queues if queue.key in excluded], uses_history=uses_history
+            )
+        )
         if leaderless := [key for key, source in included.items() if source.leader is None]:
             text = gettext("The backup will be partial unless these queues elect a leader in time: %s.")
             warnings.append(text % _format_queues(leaderless))
         if incomplete := [
             queue
             for queue in queues
-            if queue.key in included and (queue.messages or 0) > included[queue.key].messages
+            if queue.key in included
+            and queue.message_count.known_part > included[queue.key].message_count.known_part
         ]:
             text = gettext(
                 "These queues will be saved only partially: %s. Their history lacks messages published "
@@ -177,8 +186,10 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             )
             warnings.append(text % format_queue_names(incomplete, MAX_LISTED_QUEUES))
         changed_key = key_change(store, keys, is_unattended=params.scheduled or params.console_only)
-        risks = tuple(Risk("loss", text) for text in (store_mismatch(store), changed_key) if text)
-        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=risks)
+        causes = {"store": store_mismatch(store), "key": changed_key}
+        risks = [Effect("drop", "backup", cause=cause, text=text) for cause, text in causes.items() if text]
+        effects = [Effect("create", "backup", name=resolved.name), *risks]
+        return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[BackUpParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -222,7 +233,7 @@ class BackUp(BackgroundOperation[BackUpParameters]):
             if total is None:
                 backup_scope = BackupScope(job.params.queues)
                 included = list_sources(cluster.snapshot().queues, cluster.content(), backup_scope)
-                total = sum(source.bytes or 0 for source in included.values())
+                total = sum(source.byte_count.known_part for source in included.values())
             # A worker that takes over in the middle of a part would have to read it again.
             yield Step(
                 {"backup": backup.pk},
@@ -329,7 +340,7 @@ def backs_up_history(cluster: Cluster) -> bool:
     return bool(unsupported_reason(cluster, "archive"))
 
 
-def _exclusion_warnings(excluded: Sequence[SkippedQueue], *, uses_history: bool) -> Iterator[str]:
+def _exclusion_warnings(excluded: Sequence[Queue], *, uses_history: bool) -> Iterator[str]:
     if not excluded:
         return
     names = ", ".join(row.name for row in excluded[:MAX_LISTED_QUEUES])
@@ -337,7 +348,7 @@ def _exclusion_warnings(excluded: Sequence[SkippedQueue], *, uses_history: bool)
         names += ", ..."
     numbers = {
         "count": f"{len(excluded):,}",
-        "messages": plurals.messages(sum(row.messages for row in excluded)),
+        "messages": plurals.messages(count_messages(excluded).value),
         "names": names,
     }
     if uses_history:
@@ -397,7 +408,10 @@ class AdoptBackups(OperationType[AdoptBackupsParameters]):
             if candidate.manifest is not None and candidate.manifest.partial
         ]
         warnings = (_("These backups are partial: %s.") % format_names(partial),) if partial else ()
-        return Plan(tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names))
+        effects = [Effect("read", "backup", name=name) for name in names]
+        return Plan(
+            tuple(lines), warnings, params=params.replace(cluster=row.slug, backups=names), effects=effects
+        )
 
     def run(self, cluster: Cluster, params: AdoptBackupsParameters, report: Report) -> dict[str, Any]:
         row = models.Cluster.objects.get(slug=params.cluster)
@@ -479,7 +493,8 @@ class Recovery(BackgroundOperation[RecoveryParameters]):
         is_idle = not any(gap.overlaps(point.moment, params.at) for gap in archived.head.gaps)
         lines = _recovery_lines(point, queues, name, params.at - point.moment if is_idle else 0.0)
         warnings = recovery_warnings(row, archived, point, is_whole_cluster=params.queues is None)
-        return Plan(tuple(lines), tuple(warnings), params=resolved, risks=gap_risks(point, params.queues))
+        effects = [Effect("create", "backup", name=name), *gap_risks(point, params.queues)]
+        return Plan(tuple(lines), tuple(warnings), params=resolved, effects=effects)
 
     def steps(self, cluster: Cluster, job: Job[RecoveryParameters]) -> Generator[Step, None, dict[str, Any]]:
         operation = models.Operation.objects.get(pk=job.pk)
@@ -593,9 +608,9 @@ def select_archived_logs(point: RecoveryPoint, selection: Selection) -> list[Arc
     return [archived_log for key, archived_log in known.items() if key in wanted]
 
 
-def gap_risks(point: RecoveryPoint, queues: Selection) -> tuple[Risk, ...]:
+def gap_risks(point: RecoveryPoint, queues: Selection) -> list[Effect]:
     """Return a risk for each gap in the archive that affects ``queues`` at the requested time."""
-    return tuple(Risk("loss", _describe_gap(gap)) for gap in point.gaps_of(queues))
+    return [side_effect("drop", "archive-gap", _describe_gap(gap)) for gap in point.gaps_of(queues)]
 
 
 def _describe_gap(gap: Gap) -> str:

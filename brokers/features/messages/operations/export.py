@@ -26,7 +26,9 @@ from brokers.adapters.interfaces.messages import Messages
 from brokers.adapters.interfaces.shovels import without_move_objects
 from brokers.adapters.masked import Masker
 from brokers.domain.content import Definitions
+from brokers.domain.counts import Count
 from brokers.domain.definition_items import without_link_resources
+from brokers.domain.effects import Effect
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.features.dead_letters.operations import (
     SelectionParameters,
@@ -75,8 +77,8 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
     ) -> Plan[SelectionParameters]:
         queue, dead_letters = cluster.queue(params.vhost, params.name), cluster.dead_letters()
         resolved, _origin_queues, filters = resolve_selection(row, params, dead_letters)
-        unreadable, required_bytes = 0, queue.bytes or 0
-        if not params.is_whole_queue:
+        unreadable, required_bytes = 0, queue.byte_count.value
+        if required_bytes is None or not params.is_whole_queue:
             required_bytes = dead_letters.count(queue.key, message_selection(resolved))[1]
         if not dead_letters.can_read_beyond_summary and params.positions is None:
             grouping = dead_letters.groups(queue.key)
@@ -122,6 +124,7 @@ class Export(QueueOperation[SelectionParameters], BackgroundOperation[SelectionP
             {"until": resolved.until},
             resolved,
             filters=filters,
+            effects=[Effect("read", "message", *queue.key, Count.estimated(resolved.count))],
         )
 
     def steps(self, cluster: Cluster, job: Job[SelectionParameters]) -> Generator[Step, None, dict[str, Any]]:

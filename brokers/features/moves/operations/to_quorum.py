@@ -28,8 +28,9 @@ from brokers.adapters.interfaces.shovels import MOVE_PREFIX, Endpoint, ShovelRou
 from brokers.adapters.interfaces.topology import Binding, Exchange, PolicyRow, ResourceKind
 from brokers.adapters.listing import ALL
 from brokers.adapters.policy_matching import PolicyMatcher
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError, NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.domain.types import Queue, QueueKey
+from brokers.domain.types import Queue, QueueKey, count_messages
 from brokers.features.moves import planning
 from brokers.features.moves.inspection import (
     InspectedParameters,
@@ -71,7 +72,8 @@ from brokers.framework.operations.conservation import (
     exceeded_limit,
     preflight,
 )
-from brokers.framework.operations.risks import Risk, risk_refusal
+from brokers.framework.operations.risks import risk_refusal
+from brokers.framework.operations.side_effects import disconnection_effects
 from brokers.framework.permissions.authorization import CLUSTER, SELECTED_QUEUES, Access
 from brokers.text import plurals
 from brokers.text.formatting import duration
@@ -173,7 +175,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
         temporary = sum((vhost, temporary_queue_name(name)) not in known for _vhost, name in basis["queues"])
         refuse_if(queue_limit_refusal(cluster, vhost, temporary))
         moving = cluster.recount_all([known[key] for key in keys if key in known and key not in skipped])
-        messages = sum(queue.messages or 0 for queue in moving)
+        messages = count_messages(moving).known_part
         if messages > MAX_MESSAGES:
             reason = _(
                 "The queues hold %(messages)s, but at most %(maximum)s can be transferred at once. Consume "
@@ -237,8 +239,19 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
                     _("The conversion preserves that message, but cannot check the queue's priorities.")
                 )
         planned = params.replace(queues=basis["queues"], contents=contents)
-        risks = tuple(_alteration_risks(cluster, moving, contents))
-        return Plan(tuple(lines), tuple(warnings), basis, planned, risks=risks)
+        risks = _alteration_risks(cluster, moving, contents)
+        effects = [
+            *(Effect("change", "queue", vhost, name) for _vhost, name in basis["queues"]),
+            *disconnection_effects(known.values()),
+            *risks,
+        ]
+        return Plan(tuple(lines), tuple(warnings), basis, planned, effects=effects)
+
+    def remaining_effects(
+        self, row: models.Cluster, cluster: Cluster, job: Job[ConvertToQuorumParameters]
+    ) -> Iterable[Effect]:
+        vhost = job.params.queues[0][0]
+        return disconnection_effects(queue for queue in cluster.snapshot().queues if queue.vhost == vhost)
 
     def transfers(
         self, row: models.Cluster, cluster: Cluster, params: ConvertToQuorumParameters
@@ -266,7 +279,7 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters]):
             conversion.prepare(policies)  # fail on unsupported arguments before any client is affected
         cursor = {"counts": {}, **job.cursor, "queues": job.params.queues, "done": done}
         cursor["limit"] = _connection_limit(cluster, vhost)
-        timeout = _lock_timeout_s(len(conversions), sum(queue.messages or 0 for queue in queues))
+        timeout = _lock_timeout_s(len(conversions), count_messages(queues).known_part)
         connect = cluster.connector(vhost=vhost)
         # No connection can be opened during the lock, and an unconvertible message closes the one that inspects.
         with closing(connect()) as inspector, closing(connect()) as client:
@@ -385,7 +398,7 @@ class QueueConversion:
         """Replace the queue with a quorum queue, yielding the size of each batch that was transferred."""
         old = self.find(self.name)
         size = max(
-            (item.bytes or 0) // max(1, item.messages or 0)
+            item.byte_count.known_part // max(1, item.message_count.known_part)
             for item in (old, self.find(self.temporary_name))
             if item
         )
@@ -569,8 +582,8 @@ def _transfers(
     for queue, destination in zip(queues, planned, strict=True):
         entry, source = contents[queue.name], before[queue.key]
         # Sizes and priorities that are not known yet are checked after the clients have been disconnected.
-        size = entry.bytes if entry.is_complete else queue.bytes or 0
-        messages = max(queue.messages or 0, entry.inspected if entry.is_complete else 0)
+        size = entry.bytes if entry.is_complete else queue.byte_count.known_part
+        messages = max(queue.message_count.known_part, entry.inspected if entry.is_complete else 0)
         priorities = None if entry.has_unconvertible else frozenset(entry.priorities)
         transfer = Transfer(destination, after[queue.key], messages, size, source, priorities)
         if transfer.behavior.settings.rejects_publishes and (limit := exceeded_limit(transfer)):
@@ -590,7 +603,7 @@ def _refuse_unconvertible(cluster: Cluster, contents: Mapping[str, InspectionRes
 
 def _alteration_risks(
     cluster: Cluster, queues: Sequence[Queue], contents: Mapping[str, InspectionResult]
-) -> Iterator[Risk]:
+) -> Iterator[Effect]:
     shovels = cluster.shovels()
     if not queues or shovels.supports_local():
         return
@@ -600,7 +613,7 @@ def _alteration_risks(
             text = _(
                 "%s: a transfer over AMQP 0-9-1 removes the user_id property. Let consumers empty the queue first."
             )
-            yield Risk("alteration", text % queue_name(*queue.key))
+            yield side_effect("alter", "user_id", text % queue_name(*queue.key), queue.key)
 
 
 def _convert(

@@ -143,13 +143,13 @@ class ReplicaChoiceView(ClusterView):
         }
         try:
             adapter = self.cluster.adapter()
-            queue = context["queue"] = adapter.queue(vhost, name)
+            queue = context["queue"] = adapter.queue_status(vhost, name)
             refusals = adapter.unsupported_capabilities_for(queue)
             context["change_refusal"] = refusals.get("change_replicas", "")
             context["choices"] = list(
                 self._choices(
                     queue,
-                    list(adapter.snapshot().nodes),
+                    list(adapter.status().nodes),
                     can_transfer_leadership="transfer_leadership" not in refusals,
                 )
             )
@@ -196,9 +196,6 @@ class ReplicaChangeView(QueueOperationView):
 
     kind = ChangeReplicas()
     hidden_inputs = ("add", "remove")
-
-    def confirmation_text(self, form: QueryDict) -> str:
-        return self.names["name"] if form.get("remove") and not form.get("add") else ""
 
     def heading(self, form: QueryDict) -> str:
         queue, add, remove = self.target(form), form.get("add", "")[:255], form.get("remove", "")[:255]

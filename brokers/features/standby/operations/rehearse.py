@@ -19,6 +19,7 @@ from brokers.domain.definition_items import (
     format_items,
     items_of,
 )
+from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
 from brokers.domain.types import Queue
 from brokers.features.backups.consistent_cut import QueueBackupRanges, take_consistent_cut
@@ -79,7 +80,7 @@ class Rehearse(BackgroundOperation[Parameters]):
                 "The replication continues, and neither site is changed. The temporary cluster is then removed."
             ),
         )
-        return Plan(lines, params=params)
+        return Plan(lines, params=params, effects=[Effect("read", "site")])
 
     def steps(self, cluster: Cluster, job: Job[Parameters]) -> Generator[Step, None, dict[str, Any]]:
         def step(done: int, note: str) -> Step:
@@ -164,9 +165,7 @@ def _replicated_definitions(cluster: Cluster) -> Definitions:
 
 def _list_unsettled(cluster: Cluster) -> Contents:
     """Return the positions of the unsettled messages in each queue and delayed exchange."""
-    cut = take_consistent_cut(
-        cluster, cluster.current_snapshot().queues, cluster.content(), BackupScope(None)
-    )
+    cut = take_consistent_cut(cluster, cluster.snapshot().queues, cluster.content(), BackupScope(None))
     if names := [queue_name(*source.key[:2]) for source in cut.unavailable]:
         raise RequestRejected(_("These queues have no leader: %s.") % format_names(names))
     return {queue.source.key: queue for queue in cut.queues if queue.source.key[0] not in LOCAL_VHOSTS}
@@ -214,7 +213,7 @@ def _probe_target(queues: Iterable[Queue]) -> Queue | None:
     """Return the longest queue that has no length limit, because it takes the longest to become active."""
     unlimited = [queue for queue in queues if queue.max_length is None and queue.max_bytes is None]
     unlimited = [queue for queue in unlimited if not queue.mqtt_role]  # Only MQTT can publish to these.
-    return max(unlimited, key=lambda queue: queue.messages or 0, default=None)
+    return max(unlimited, key=lambda queue: queue.message_count.known_part, default=None)
 
 
 def _compare_promoted(copy: Cluster, copied: Contents, target: Queue | None) -> Iterator[str]:
