@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Final
 
+from django.conf import settings
+
+from brokers.embedded import engine
 from brokers.embedded.engine.build_info import BUILD as BUILD
+from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.embedded.engine.core.metadata.handlers.topology import MAX_QUEUES as MAX_QUEUES
 from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS
@@ -36,6 +41,20 @@ def configured_installation() -> Installation:
         accepts_remote_clients=not all(map(is_loopback, hosts)),
         max_connections_per_node=env.MQ_MAX_CONNECTIONS or DEFAULT_MAX_CONNECTIONS,
     )
+
+
+def is_process_outdated() -> bool:
+    """Return whether a newer release has raised the cluster's format since this process started."""
+    try:
+        check_home_format(settings.MQ_HOME)
+    except ConfigError:
+        return True
+    return False
+
+
+def is_release_replaced() -> bool:
+    """Return whether another release has been installed over the code that this process has loaded."""
+    return f'RELEASE = "{engine.RELEASE}"' not in Path(engine.__file__).read_text(encoding="utf-8")
 
 
 def is_loopback(host: str) -> bool:

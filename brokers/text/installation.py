@@ -5,10 +5,12 @@ The other machines of a cluster are assumed to be installed in the same way as t
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
 from django.conf import settings
 
+SYSTEMD_UNIT: Final = Path("/etc/systemd/system/mqconsole-cluster.service")
 _WHEEL_COMMANDS: Final = {"make run": "mqconsole run", "make nodes": "mqconsole cluster run"}
 
 
@@ -24,14 +26,17 @@ def format_join_command(invitation: str) -> str:
     return f"mqconsole cluster run --join {invitation}"
 
 
-def format_upgrade_command(version: str, make_command: str) -> str:
+def format_upgrade_command(version: str, make_command: str, build: str) -> str:
     """Return the command that installs ``version`` (empty: a newer one) and starts the machine again.
 
     ``make_command`` is the command that starts the machine in a checkout: "make run" or "make nodes".
     """
+    if SYSTEMD_UNIT.exists():
+        return f"systemctl stop {SYSTEMD_UNIT.stem}  # then follow 'Upgrade' in docs/production.md"
     release, _, commit = version.partition("+")
     if settings.IS_CHECKOUT:
         update = f"git fetch && git reset --keep {commit}" if commit else "git pull"
         return f"{update} && {make_command}"
-    wheel = f"./mqconsole-{release or 'VERSION'}-py3-none-any.whl"
+    tags = "cp*linux*" if build == "compiled" else "py3-none-any"
+    wheel = f"./mqconsole-{release or 'VERSION'}-{tags}.whl"
     return f"pip install {wheel} && {_WHEEL_COMMANDS[make_command]}"

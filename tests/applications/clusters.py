@@ -8,12 +8,12 @@ import signal
 import socket
 import subprocess
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, TypeVar
 
 from tests.applications.judge import VoidRun
 from tests.bench.deployments import Node
@@ -22,6 +22,8 @@ from tests.bench.rabbitmq import ONE_SCHEDULER
 from tests.bench.results import INTERPRETED
 from tests.cluster.machines import Machine, Machines
 from tests.timeouts import WAIT_TIMEOUT_S, until, until_ready
+
+C = TypeVar("C", bound="Cluster")
 
 USER: Final = "shop"
 PASSWORD: Final = "applications"
@@ -145,13 +147,13 @@ BROKERS: Final[dict[str, type[Cluster]]] = {"mqconsole": Embedded, "rabbitmq": R
 
 
 @contextmanager
-def start_cluster(broker: str, logs: Path) -> Iterator[Cluster]:
+def start_cluster(create: Callable[[Machines], C], logs: Path) -> Iterator[C]:
     """Start a cluster, and move this thread to the clients' machine. At the end, copy the nodes' logs."""
     with (
         TemporaryDirectory(prefix="applications-") as home,
         Machines(Path(home), count=4, mtu=MTU_BYTES, label="a") as network,
     ):
-        cluster = BROKERS[broker](network)
+        cluster = create(network)
         try:
             cluster.form()
             with cluster.client_machine.inside():

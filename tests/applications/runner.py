@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.applications.catalog import APPLICATIONS
-from tests.applications.clusters import Cluster, start_cluster
+from tests.applications.clusters import BROKERS, Cluster, start_cluster
 from tests.applications.events import APPLICATION_EVENTS, CLUSTER_EVENTS
 from tests.applications.fleet import JOB_TYPES, Fleet
 from tests.applications.judge import Outcome, Period, VoidRun, evaluate
@@ -54,7 +54,7 @@ def run_events(fleet: Fleet, events: Sequence[str], cluster: Cluster | None = No
 
 def run_broker(broker: str, events: Sequence[str], folder: Path, names: Sequence[str]) -> Outcomes:
     with (
-        start_cluster(broker, folder / broker) as cluster,
+        start_cluster(BROKERS[broker], folder / broker) as cluster,
         Fleet(cluster.urls, folder / broker, names) as fleet,
     ):
         if broker == "rabbitmq":

@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 MQTT_PORT: Final = 1883
 HTTP_PORT: Final = 8000
-_PROMPT: Final = "stop mqconsole"
+PROMPT: Final = "stop mqconsole"
 LOGGED_FAULT: Final = re.compile(r"^.*(?:\bERROR\b|\bCRITICAL\b|Traceback).*(?:\n.* \|   .*)*", re.MULTILINE)
 """An error or the start of a traceback, with the indented lines that follow it."""
 
@@ -249,7 +249,7 @@ class Sites(PairedSites[Machine]):
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         for step in iter(read_step, None):
             assert time.monotonic() < deadline, f"the upgrade stalls: {step.note}"
-            if _PROMPT in step.note and (machine := self._find_machine(step.note)).source != PROJECT_ROOT:
+            if PROMPT in step.note and (machine := self._find_machine(step.note)).source != PROJECT_ROOT:
                 yield machine
                 deadline = time.monotonic() + WAIT_TIMEOUT_S
 
@@ -284,19 +284,16 @@ class SitesWithConsole(Sites):
                     assert client.get(path).raise_for_status().json(), f"{path} on {machine.address}"
 
     def start_upgrade(self, version: str = "") -> None:
-        """Confirm the plan on the page **Rolling upgrade**."""
-        path, fields = "/clusters/local/nodes/upgrade/", {"version": version} if version else {}
         with self.first.inside():
-            page = self._session.get(path, **fields)
-            plan = re.search(r'name="fingerprint" value="(\w+)"', page)
-            assert plan is not None, page
-            self._session.post(path, fingerprint=plan[1], reason="a test", **fields)
+            confirm_upgrade(self._session, version)
 
     def cancel_upgrade(self) -> None:
-        path = f"/clusters/local/operations/{self._read_upgrade()['id']}/control/"
+        path = f"/clusters/local/operations/{read_upgrade(self.first)['id']}/control/"
         with self.first.inside():
             self._session.post(path, command="cancel")
-        until(lambda: self._read_upgrade()["state"] == Operation.State.CANCELLED, "the upgrade is canceled")
+        until(
+            lambda: read_upgrade(self.first)["state"] == Operation.State.CANCELLED, "the upgrade is canceled"
+        )
         self.wait_until_complete()
 
     def read_prompts(self) -> Iterator[Machine]:
@@ -304,8 +301,8 @@ class SitesWithConsole(Sites):
         prompted: list[int] = []
 
         def read_if_changed() -> dict[str, Any] | None:
-            row = self._read_upgrade()
-            is_prompt = _PROMPT in row["step"] and row["finished_units"] not in prompted
+            row = read_upgrade(self.first)
+            is_prompt = PROMPT in row["step"] and row["finished_units"] not in prompted
             return row if is_prompt or row["state"] not in Operation.OPEN_STATES else None
 
         while (row := until(read_if_changed, "the upgrade proceeds"))["state"] in Operation.OPEN_STATES:
@@ -317,9 +314,20 @@ class SitesWithConsole(Sites):
     def _session(self) -> WebSession:
         return WebSession(f"http://localhost:{HTTP_PORT}", *ADMIN)
 
-    def _read_upgrade(self) -> dict[str, Any]:
-        url = f"file:{self.first.home / 'console.sqlite3'}?mode=ro"
-        with closing(sqlite3.connect(url, uri=True, timeout=WAIT_TIMEOUT_S)) as database:
-            database.row_factory = sqlite3.Row
-            query = "select * from brokers_operation where kind = 'upgrade' order by id desc"
-            return dict(database.execute(query).fetchone())
+
+def confirm_upgrade(session: WebSession, version: str = "") -> None:
+    """Confirm the plan on the page **Rolling upgrade**."""
+    path, fields = "/clusters/local/nodes/upgrade/", {"version": version} if version else {}
+    page = session.get(path, **fields)
+    plan = re.search(r'name="fingerprint" value="(\w+)"', page)
+    assert plan is not None, page
+    session.post(path, fingerprint=plan[1], reason="a test", **fields)
+
+
+def read_upgrade(machine: Machine) -> dict[str, Any]:
+    """Return the latest upgrade operation of the console on ``machine``, or an empty dictionary."""
+    url = f"file:{machine.home / 'console.sqlite3'}?mode=ro"
+    with closing(sqlite3.connect(url, uri=True, timeout=WAIT_TIMEOUT_S)) as database:
+        database.row_factory = sqlite3.Row
+        query = "select * from brokers_operation where kind = 'upgrade' order by id desc"
+        return dict(database.execute(query).fetchone() or {})

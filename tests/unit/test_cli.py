@@ -134,6 +134,13 @@ def test_relative_paths_refer_to_the_working_directory(
 @override_settings(IS_CHECKOUT=False)
 def test_a_wheel_installation_suggests_no_make_or_git_commands() -> None:
     assert format_join_command("token") == "mqconsole cluster run --join token"
-    assert format_upgrade_command("1.2.0", "make nodes") == (
+    assert format_upgrade_command("1.2.0", "make nodes", "interpreted") == (
         "pip install ./mqconsole-1.2.0-py3-none-any.whl && mqconsole cluster run"
     )
+    assert "./mqconsole-1.2.0-cp*linux*.whl" in format_upgrade_command("1.2.0", "make run", "compiled")
+
+
+def test_a_systemd_installation_suggests_no_make_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (unit := tmp_path / "mqconsole-cluster.service").touch()
+    monkeypatch.setattr("brokers.text.installation.SYSTEMD_UNIT", unit)
+    assert format_upgrade_command("", "make run", "compiled").startswith("systemctl stop mqconsole-cluster ")

@@ -374,6 +374,8 @@ class BackgroundOperation(OperationType[P]):
     """The items that progress and the rate limit count; empty if the operation cannot be rate limited."""
     runs_on_cluster: ClassVar[bool] = False
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
+    must_halt: ClassVar[bool] = False
+    """True if the operation stays open, instead of failing, while the cluster is unavailable for ``halt``."""
     has_instructions: ClassVar[bool] = False
     """True if the step notes are instructions for the user, so commands print all of them."""
     cancels_on_interrupt: ClassVar[bool] = False

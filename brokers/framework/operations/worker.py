@@ -11,12 +11,13 @@ import logging
 import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from django.db import DatabaseError, transaction
 from django.db.models import F, Q, QuerySet
 from django.utils import timezone
 
+from brokers.adapters.installation import is_process_outdated, is_release_replaced
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
 from brokers.framework.operations import OPERATION_TYPES, background_type_names
@@ -43,6 +44,8 @@ POLL_INTERVAL_S: Final = 0.5
 """Interval at which ``run_to_completion`` polls an operation that another process runs."""
 MAX_DELETION_IDLE_TIME: Final = timedelta(minutes=10)
 """Time without a worker after which an operation that deletes messages fails instead of continuing."""
+_HAS_OUTDATED_HOLDER: Final = Q(step__regex=r"^waiting: /.* has format \d+, but this version of mqconsole")
+"""After an upgrade, releases up to 1.0.0rc1 keep the lease and retry with this step, until the operation fails."""
 
 State = Operation.State
 
@@ -74,8 +77,9 @@ def enqueue(pk: int) -> None:
 
 
 def unclaimed_operations() -> list[int]:
-    """Return the primary keys of up to 100 runnable background operations that have no lease."""
+    """Return the primary keys of up to 100 runnable background operations that need a worker."""
     unleased = leases.unleased(_runnable_operations(), LEASE_DURATION)
+    unleased |= _runnable_operations().filter(_HAS_OUTDATED_HOLDER)
     return list(unleased.order_by("pk").values_list("pk", flat=True)[:100])
 
 
@@ -208,7 +212,7 @@ def run_slice(
             with leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease):
                 return run.execute(time.monotonic() + seconds)
         except _LeaseLost:
-            logger.info("operation %d was taken over by another process", pk)
+            logger.info("this process no longer runs operation %d", pk)
             return False
 
 
@@ -233,9 +237,12 @@ def _request_action(queryset: Any, control_request: str) -> None:
 
 
 def _claim(pk: int) -> Operation | None:
+    if is_process_outdated():
+        return None
     _fail_idle_deletion(pk)
     now = timezone.now()
     queryset = _runnable_operations().filter(pk=pk)
+    queryset.filter(_HAS_OUTDATED_HOLDER).update(lease="", leased_until=None, step="")
     token = leases.acquire(queryset, LEASE_DURATION, state=State.RUNNING, changed=now)
     if not token:
         return None
@@ -276,6 +283,7 @@ class _Attempt:
             try:
                 return self._sleep(backoff) and self._run_steps(deadline)
             except RETRYABLE_ERRORS as error:
+                self._leave_if_outdated()
                 self._was_interrupted = True
                 now = time.monotonic()
                 if stuck_since is None or operation.cursor != previous_cursor:
@@ -295,7 +303,8 @@ class _Attempt:
             except (_LeaseLost, DatabaseError):
                 raise
             except Exception:
-                self._fail(_("internal error; see the console log"))
+                if not is_release_replaced():  # A late import would mix two releases. Let the lease expire.
+                    self._fail(_("internal error; see the console log"))
                 raise
 
     def _run_steps(self, deadline: float) -> bool:
@@ -402,11 +411,23 @@ class _Attempt:
         self._write(attempts=int(self._was_interrupted), release=True)
         return True
 
+    def _leave(self, reason: str) -> NoReturn:
+        """End this attempt but not the operation, which the next attempt resumes as after a crash."""
+        logger.warning("operation %d is waiting: %s", self._operation.pk, reason)
+        self._write(step=_("waiting: %s") % reason, release=True)
+        raise _LeaseLost
+
+    def _leave_if_outdated(self) -> None:
+        if is_process_outdated():
+            self._leave(_("mqconsole was upgraded. Start the new version's console to continue."))
+
     def _finish(self, result: Mapping[str, Any]) -> None:
         operation = self._operation
         outcome = verify_outcome(
             self._kind, operation.cluster.adapter(), self._kind.load(operation.params), result
         )
+        if outcome.state != State.DONE:
+            self._leave_if_outdated()
         self._write(
             state=outcome.state,
             result=outcome.result,
@@ -419,9 +440,12 @@ class _Attempt:
         self._report_end(outcome.state)
 
     def _fail(self, reason: str) -> None:
+        self._leave_if_outdated()
         try:
             self._halt()
         except ClusterError as error:
+            if self._kind.must_halt and isinstance(error, RETRYABLE_ERRORS):
+                self._leave(str(error))  # Without the lease, ``_end`` writes nothing.
             reason = join_texts("; ", dict.fromkeys((reason, str(error))))
         finally:
             self._end(State.FAILED, error=reason)

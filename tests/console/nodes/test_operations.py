@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.cache import cache
@@ -327,6 +328,23 @@ def test_upgrade_continues_when_machines_are_replaced_or_removed(row: Cluster, f
         worker.run_slice(operation.pk, 0)
     operation.refresh_from_db()
     assert operation.step.startswith("On 10.0.0.3, stop mqconsole and restart it with 2")
+
+
+def test_upgrade_fails_only_after_it_has_returned_its_machine_to_service(
+    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "RETRY_TIMEOUT_S", -1)
+    fake.put(*(node(number, amqp=f"10.0.0.{number}:5672") for number in (1, 2, 3)))
+    operation = runner.confirm(OPERATION_TYPES["upgrade"], row, plan("upgrade", row))
+    worker.run_slice(operation.pk, 0)
+    fake.set_unavailable("no node responds")
+    worker.run_slice(operation.pk, 0)
+    assert (worker.unclaimed_operations(), fake.nodes[1].state) == ([operation.pk], "draining")
+
+    fake.set_unavailable(None)
+    monkeypatch.setattr(fake.node_control(), "drain_status", Mock(side_effect=[RequestRejected("no"), None]))
+    worker.run_slice(operation.pk, 0)
+    assert (Operation.objects.get().state, fake.nodes[1].state) == ("failed", "running")
 
 
 def _with_lag(fake: FakeCluster, name: str, lag: int) -> Queue:

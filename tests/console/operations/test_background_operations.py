@@ -8,7 +8,9 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Mapping
 from datetime import timedelta
+from importlib import import_module
 from io import StringIO
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -17,14 +19,18 @@ from django.core.management.base import BaseCommand
 from django.utils import timezone
 
 from brokers import models
+from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterUnavailable, OutcomeUnknown, RequestRejected
+from brokers.embedded.engine.cluster_format import NEWEST_FORMAT
+from brokers.embedded.engine.config import ClusterConfig
 from brokers.framework.db import leases
-from brokers.framework.operations import OPERATION_TYPES, runner, worker
+from brokers.framework.operations import OPERATION_TYPES, runner, verification, worker
 from brokers.framework.operations.base import WRITES_CLUSTER, BackgroundOperation, Job, Plan, Step
 from brokers.framework.operations.parameters import Parameters
 from brokers.management.common import run_operation
 from brokers.models import Operation
+from brokers.text.translatable import gettext
 from tests.timeouts import until
 
 pytestmark = pytest.mark.integration
@@ -99,6 +105,61 @@ def run_at_step(number: int, action: Callable[[], None]) -> Callable[[int], None
 def refresh(operation: Operation) -> Operation:
     operation.refresh_from_db()
     return operation
+
+
+@pytest.fixture
+def upgraded_home(tmp_path: Path) -> Path:
+    ClusterConfig.ensure(tmp_path / "upgraded").record_format(NEWEST_FORMAT + 1)
+    return tmp_path / "upgraded"
+
+
+@pytest.mark.parametrize("phase", ["before_step", "verify_result"])
+@pytest.mark.parametrize("error", [ClusterUnavailable, RequestRejected])
+def test_outdated_process_leaves_its_operation_to_the_new_release(
+    operation: Operation,
+    operation_type: CountingOperation,
+    upgraded_home: Path,
+    phase: str,
+    error: type[Exception],
+) -> None:
+    with pytest.MonkeyPatch.context() as old_process:
+
+        def upgrade(*_: object) -> None:
+            old_process.setattr("django.conf.settings.MQ_HOME", upgraded_home)
+            raise error("unsupported format")
+
+        old_process.setattr(verification, "RETRY_TIMEOUT_S", 0)
+        old_process.setattr(operation_type, phase, upgrade)
+        worker.run_slice(operation.pk)
+        worker.run_slice(operation.pk)
+        assert len(operation_type.jobs) == 1
+        assert "mqconsole was upgraded" in refresh(operation).step
+    worker.run_slice(operation.pk)
+    assert (refresh(operation).state, operation_type.counted) == ("done", [1, 2, 3, 4, 5])
+
+
+def test_lease_is_taken_from_an_earlier_release_that_refuses_the_format(
+    operation: Operation, upgraded_home: Path
+) -> None:
+    token = leases.acquire(Operation.objects.all(), worker.LEASE_DURATION, step="waiting: no node responds")
+    assert worker.unclaimed_operations() == []
+    with pytest.raises(ClusterUnavailable) as refusal:
+        EmbeddedCluster(upgraded_home).snapshot()
+    Operation.objects.update(step=gettext("waiting: %s") % refusal.value)
+    assert worker.unclaimed_operations() == [operation.pk]
+    worker.run_slice(operation.pk)
+    assert refresh(operation).state == "done"
+    assert not leases.renew(Operation.objects.all(), worker.LEASE_DURATION, token)
+
+
+def test_import_of_replaced_code_does_not_fail_the_operation(
+    operation: Operation, operation_type: CountingOperation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("brokers.embedded.engine.RELEASE", "0.1.0")
+    operation_type.before_step = lambda number: import_module("brokers.moved_module")
+    with pytest.raises(ImportError):
+        worker.run_slice(operation.pk)
+    assert refresh(operation).state == "running"
 
 
 def test_lease_of_a_dead_process_is_taken_over_immediately(

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Final
 from pydantic import Field
 
 from brokers import models
+from brokers.adapters.installation import BUILD
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.domain.types import ClusterUpdate, Node, Queue
@@ -60,6 +61,7 @@ class Upgrade(BackgroundOperation[UpgradeParameters]):
     parameter_model = UpgradeParameters
     unit: ClassVar[str] = ""
     runs_on_cluster = True  # a drained machine stays drained until it is returned to service
+    must_halt = True
     has_instructions = True
     verify_timeout_s = ELECTION_TIMEOUT_S
 
@@ -260,7 +262,7 @@ def _upgrade_instructions(machine: Machine, version: str) -> str:
         "machine": machine["address"],
         "version": version or _("the new version"),
     }
-    return f"{text}\n{format_upgrade_command(version, machine['start'])}"
+    return f"{text}\n{format_upgrade_command(version, machine['start'], BUILD)}"
 
 
 def _return_machine_to_service(control: Nodes, machine: Machine) -> None:

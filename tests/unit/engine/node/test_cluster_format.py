@@ -25,6 +25,7 @@ from brokers.embedded.engine.core.raft.types import Membership
 from brokers.embedded.engine.node import site_guard
 from brokers.embedded.engine.node.clocks import monotonic_s
 from brokers.embedded.engine.node.cluster import directory, membership
+from brokers.embedded.engine.node.cluster.peers import Peers
 from brokers.embedded.engine.node.cluster.provisioning import DefaultAccess
 from brokers.embedded.engine.node.cluster.startup import Startup
 from tests.unit.engine.node.support import assemble
@@ -70,9 +71,33 @@ def test_format_is_not_raised_while_the_metadata_may_lack_an_older_node(
         peers=peers,
         replication=replication,
         guard=site_guard.SiteGuard(Metadata()),
-        metadata=SimpleNamespace(state=SimpleNamespace(nodes={1: None, 2: None}, format=NEWEST_FORMAT)),
+        scheduler=MagicMock(now=lambda: 1.0),
+        metadata=MagicMock(state=MagicMock(nodes={1: None, 2: None}, format=NEWEST_FORMAT, draining=set())),
     ).check()
     assert (((NEXT_FORMAT,),) in peers.raise_format.call_args_list) == is_raised
+
+
+def test_format_is_held_until_the_previous_release_can_have_finished_the_upgrade() -> None:
+    peers, metadata, scheduler = MagicMock(format=NEWEST_FORMAT - 1), MagicMock(), MagicMock()
+    memberships = assemble(
+        membership.Memberships,
+        local=MagicMock(has_joined=False),
+        peers=peers,
+        replication=MagicMock(multi=MagicMock(is_leader=lambda group: False)),
+        scheduler=scheduler,
+        metadata=metadata,
+    )
+
+    def can_raise(now: float, *drained: int) -> bool:
+        scheduler.now.return_value, metadata.state.draining = now, set(drained)
+        memberships.check()
+        return Peers.supported_format(peers, []) == NEWEST_FORMAT
+
+    assert can_raise(1)
+    assert not can_raise(2, 1)
+    assert not can_raise(1000, 1)
+    assert not can_raise(1001)
+    assert can_raise(1000 + membership.FORMAT_HOLD_S)
 
 
 @pytest.mark.parametrize(
@@ -94,9 +119,10 @@ def test_status_names_the_other_site_if_it_delays_a_raise(monkeypatch: pytest.Mo
     monkeypatch.setattr(directory, "NEWEST_FORMAT", NEXT_FORMAT)
     assert "the other site" in describe_pending_format({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "key")
     assert not describe_pending_format({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "")
+    assert "maintenance mode" in describe_pending_format({2: NEXT_FORMAT, 3: NEXT_FORMAT}, "key", True)
 
 
-def describe_pending_format(connected: dict[int, int], site_key: str) -> str:
+def describe_pending_format(connected: dict[int, int], site_key: str, is_held: bool = False) -> str:
     metadata = Metadata()
     metadata.state.nodes = {node: NodeInfo(node, f"node{node}", {}) for node in (1, 2, 3)}
     metadata.state.site = Site(key=site_key)
@@ -105,7 +131,7 @@ def describe_pending_format(connected: dict[int, int], site_key: str) -> str:
         directory.ClusterDirectory,
         metadata=metadata,
         local=SimpleNamespace(me=SimpleNamespace(id=1)),
-        peers=SimpleNamespace(connections=connections, format=NEWEST_FORMAT),
+        peers=SimpleNamespace(connections=connections, format=NEWEST_FORMAT, is_format_held=is_held),
     ).describe_pending_format()
 
 

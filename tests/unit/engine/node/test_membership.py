@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import MagicMock
 
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.core.raft.types import FollowerStatus, Membership, Status
@@ -28,7 +29,9 @@ def test_replica_being_replaced_may_become_the_only_desired_replica() -> None:
         replication=SimpleNamespace(
             multi=SimpleNamespace(is_leader=lambda group: group == 5, status=lambda group: status)
         ),
-        metadata=SimpleNamespace(state=SimpleNamespace(by_group={5: info})),
+        metadata=SimpleNamespace(state=SimpleNamespace(by_group={5: info}, draining=())),
+        peers=SimpleNamespace(),
+        scheduler=MagicMock(now=lambda: 1.0),
         queues=SimpleNamespace(fences=Fences(1, lambda group, error: faults.append(error))),
     )
     memberships.exclude_replica(5, 2)
@@ -49,7 +52,9 @@ def test_leader_elected_before_the_metadata_has_its_queue_still_adds_the_other_r
         Memberships,
         local=SimpleNamespace(me=SimpleNamespace(id=1), has_joined=False),
         replication=SimpleNamespace(multi=multi),
-        metadata=SimpleNamespace(state=SimpleNamespace(by_group=by_group)),
+        metadata=SimpleNamespace(state=SimpleNamespace(by_group=by_group, draining=())),
+        peers=SimpleNamespace(),
+        scheduler=MagicMock(now=lambda: 1.0),
         queues=SimpleNamespace(
             fences=Fences(1, lambda group, error: None), has_outdated_settings=lambda group: False
         ),

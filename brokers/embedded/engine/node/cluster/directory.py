@@ -38,6 +38,8 @@ class ClusterDirectory:
             for node, info in state.nodes.items()
             if supported.get(node, 0) < newest
         )
+        if not reasons and self._peers.is_format_held:
+            reasons = "a node is in maintenance mode, or has just left it"
         if not reasons and state.site.key:
             reasons = "the other site runs an older release or is unreachable"
         return reasons and f"The cluster cannot use format {newest} yet: {reasons}."

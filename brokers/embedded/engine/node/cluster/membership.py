@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 MAX_CAUGHT_UP_LAG = 64
 """Maximum lag, in entries, at which a learner is promoted to a voter."""
 CHECK_BATCH_SIZE = 200
+FORMAT_HOLD_S = 10.0
+"""The format stays unchanged while a node is drained, and for this long afterward. The process that runs an upgrade
+may be of the previous release, and must still return the last node to service and verify the result."""
 
 _log = logging.getLogger(__name__)
 
@@ -59,6 +62,7 @@ class Memberships:
         self._guard = cluster.guard
         self._directory = cluster.directory
         self._logged_reason = ""
+        self._format_held_until = 0.0
         self._replication = cluster.replication
         self._service = service
         self._queues = queues
@@ -164,6 +168,9 @@ class Memberships:
         )
         if is_current_leader:
             self._step(METADATA_GROUP, self._desired_members(METADATA_GROUP) or set())
+        if self._metadata.state.draining:
+            self._format_held_until = self._scheduler.now() + FORMAT_HOLD_S
+        self._peers.is_format_held = self._scheduler.now() < self._format_held_until
         if self._local.has_joined and not self._has_pending_command:
             self._add_nodes()
             if is_current_leader and self._metadata.state.format < NEWEST_FORMAT:

@@ -337,6 +337,7 @@ class Peers:
         self._synced = synced
         self.format = format_
         """The format in which this node may send and store data. See ``raise_format``."""
+        self.is_format_held = False
         self.is_upgrading = format_ < NEWEST_FORMAT
         """True while this release has messages and entries that it must not use yet."""
         self._record_format = record_format
@@ -385,7 +386,7 @@ class Peers:
             for node in nodes
             if node != self._me.id
         ]
-        return min([NEWEST_FORMAT, *formats])
+        return self.format if self.is_format_held else min([NEWEST_FORMAT, *formats])
 
     def seconds_since_contact(self, node: int) -> float:
         """Return the seconds since data arrived from ``node``, or infinity without a connection."""
