@@ -242,6 +242,12 @@ class Cluster(models.Model):
         """Return the queue deletions that the cluster's continuous archives have recorded, newest first."""
         return DeletedQueue.objects.filter(archive__cluster=self)
 
+    def earlier_uids(self) -> set[str]:
+        """Return the cluster IDs of the backups of data that has since been lost or replaced."""
+        own = self.backups.filter(operation__kind="backup").exclude(cluster_uid="")
+        uids = list(own.values_list("cluster_uid", flat=True))
+        return set(uids) - set(uids[:1])
+
     def complete_backups(self, *, include_selective: bool = False) -> models.QuerySet[Backup]:
         """Return the finished, intact backups that alerts and the backup schedule may rely on.
 
@@ -305,6 +311,9 @@ class Operation(models.Model):
 
     kind = models.CharField(max_length=40)
     cluster = models.ForeignKey(Cluster, on_delete=models.PROTECT, related_name="operations")
+    cluster_uid = models.TextField(
+        default="", db_default="", help_text="The cluster's ID at the confirmation."
+    )
     target = NameField(max_length=600, help_text="Display name of the target resource.")
     params = EscapedJSONField(default=dict)
     plan = EscapedJSONField(default=dict, help_text="The plan that was shown to the operator.")
@@ -404,6 +413,19 @@ class Operation(models.Model):
         if self.started is None or self.finished is None:
             return None
         return (self.finished - self.started).total_seconds()
+
+
+class DatabaseIdentity(models.Model):
+    """The single row that reveals a restore of this database. See ``framework.operations.identity``."""
+
+    location = models.TextField()
+    generation = models.PositiveBigIntegerField(default=0)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"generation {self.generation} at {self.location}"
 
 
 class EventQuerySet(models.QuerySet["Event"]):

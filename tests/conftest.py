@@ -22,6 +22,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.framework.operations import identity
 from tests.cluster.harness import failures
 from tests.prerequisites import require_program
 from tests.timeouts import WAIT_TIMEOUT_S
@@ -99,6 +100,22 @@ def _lock_shared_path(tmp_path_factory: pytest.TempPathFactory, name: str) -> It
     with (shared / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield shared / name
+
+
+@pytest.fixture(scope="session", autouse=True)
+def generation_file(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Give each worker its own file, because the workers share ``MQ_HOME`` but not their database."""
+    path = tmp_path_factory.mktemp("identity") / identity.GENERATION_FILE
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(identity, "GENERATION_FILE", str(path))
+        yield path
+
+
+@pytest.fixture(autouse=True)
+def _forget_generation(generation_file: Path) -> Iterator[None]:
+    """Prevent the reset of the database after a test from counting as a restore."""
+    yield
+    generation_file.unlink(missing_ok=True)
 
 
 @pytest.fixture(scope="session")

@@ -21,6 +21,7 @@ from brokers.backup_storage.archive.queue_index import ArchivedLogs
 from brokers.backup_storage.archive.store import FILE_PATTERN, FOLDER_PATTERN, ArchiveStore
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.store import PARTIAL_SUFFIX
+from brokers.text.translatable import gettext as _
 
 PRUNE_INTERVAL_S: Final = 3600.0
 URGENT_PRUNE_INTERVAL_S: Final = 60.0
@@ -85,7 +86,7 @@ class Pruner:
 
     def _prune(self) -> Iterator[None]:
         """Run one pass. Rounds are written at each ``yield``, and may replace the manifest and its head."""
-        yield from self._advance_pivot()
+        problem = yield from self._advance_pivot()
         head = self._manifest.head
         first, pivot = self._load(head.first), self._load(head.pivot)
         yield
@@ -96,7 +97,7 @@ class Pruner:
         initial = pivot[1].definitions if pivot is not None else None
         yield from self._delete_below("definitions", _first_round(pivot), initial.path if initial else "")
         yield from self._delete_base_snapshots(pivot)
-        self.error = ""
+        self.error = problem
 
     def _load(self, number: int) -> _Loaded | None:
         arguments = self._store, self._keys, self._manifest.head.archive, number
@@ -105,11 +106,14 @@ class Pruner:
             return load_segment(*arguments)
         return loaded
 
-    def _advance_pivot(self) -> Iterator[None]:
-        """Find the last segment that covers the start of the retention period, and make it the pivot."""
+    def _advance_pivot(self) -> Generator[None, None, str]:
+        """Find the last segment that covers the start of the retention period, and make it the pivot.
+
+        Return the reason if only an operator may delete the expired segments, or else an empty string.
+        """
         head = self._manifest.head
         if head.earliest is None:
-            return
+            return ""
         since = retention_start(head.gaps, head.moment, self._retention_s)
         low, high = head.pivot, head.segment
         while low < high:
@@ -122,10 +126,27 @@ class Pruner:
                     is_old = loaded[0].rounds[0].moment <= since
                     break
             low, high = (number, high) if is_old else (low, middle - 1)
+        if low > head.pivot and (yield from self._has_lost_cluster(head.pivot, low)):
+            return _(
+                "it has the last data of an earlier cluster ID. Restore any data that you need, then start a new "
+                "archive with 'mqconsole archive on --new'"
+            )
         for number in range(low, head.pivot, -1):
             if (loaded := self._load(number)) is not None and self._try_pivot(*loaded, since):
-                return
+                break
             yield
+        return ""
+
+    def _has_lost_cluster(self, first: int, last: int) -> Generator[None, None, bool]:
+        """Return whether the cluster ID changes in these segments, except by a promotion, which keeps the data."""
+        cluster_id, epoch = "", 0
+        for number in range(first, last + 1):
+            if (loaded := self._load(number)) is not None:
+                if cluster_id not in ("", loaded[0].cluster_id) and loaded[0].head.epoch <= max(epoch, 1):
+                    return True
+                cluster_id, epoch = loaded[0].cluster_id, loaded[0].head.epoch
+            yield
+        return False
 
     def _try_pivot(self, segment: ArchiveSegment, carry: ArchivedLogs, since: float) -> bool:
         """Exclude the times before ``segment`` from the head, unless recovery needs an earlier round."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from django.db.models import Q
+
 from brokers.models import Cluster, Operation
 
 DAMAGE_REPORT_S: Final = 86_400
@@ -30,7 +32,8 @@ def backup_metrics(cluster: Cluster, now: float) -> dict[str, float]:
     schedule = cluster.backup_schedules.filter(enabled=True).first()
     if schedule is not None:
         # The due time advances when a backup starts, so only the completed backups reveal a failure.
-        newest = completed.filter(scheduled=True).order_by("-cut").first()
+        is_scheduled = Q(scheduled=True) | Q(operation__params__scheduled=True)  # A restore clears the field.
+        newest = completed.filter(is_scheduled).order_by("-cut").first()
         since = newest.cut if newest is not None and newest.cut is not None else schedule.created
         metrics["backup_overdue"] = now - min(
             schedule.due.timestamp(), since.timestamp() + 60 * schedule.every

@@ -223,6 +223,7 @@ def test_the_console_holds_no_secret_of_a_member_and_cannot_obtain_one(installat
     config, member = installation.config, ClusterConfig.load(installation.nodes[0].home)
     stored = b"".join(path.read_bytes() for path in config.folder.rglob("*") if path.is_file())
     assert member.secret().hex().encode() not in stored
+    assert member.console_password().encode() not in stored
     assert b"PRIVATE KEY" not in stored
     with installation.console.inside():
         for method in ("attach", "join", "rotation_begin"):

@@ -136,6 +136,9 @@ class EmbeddedCluster(Cluster):
                 "add_local_node": NO_LOCAL_NODES,
             }
 
+    def uid(self) -> str:
+        return self._call(api.GetClusterInfo())["id"]
+
     def amqp_addresses(self) -> tuple[str, ...]:
         addresses = [node.amqp for node in self.snapshot().nodes]
         return tuple(address if "://" in address else f"amqp://{address}" for address in addresses)

@@ -74,6 +74,10 @@ class Cluster(ABC):
         """Return this adapter without the user's masking. Nothing that it reads may be shown or searched."""
         return self
 
+    def uid(self) -> str:
+        """Return the ID of the cluster's data, which is new after each bootstrap. It is empty if unknown."""
+        return ""
+
     def release_warnings(self) -> tuple[str, ...]:
         """Return warnings about the broker's version, such as an untested release, for operation previews."""
         return ()

@@ -198,14 +198,14 @@ class RabbitMQCluster(Cluster):
         )
         try:
             if self._settings.commands is not None:
-                self._settings.commands.check(self._cluster_id())
+                self._settings.commands.check(self.uid())
         except ClusterError as error:
             warning = join_texts(": ", (_("cannot run RabbitMQ CLI commands"), str(error)))
             return replace(result, warnings=(*result.warnings, warning))
         return result
 
     @expect_rabbitmq_response()
-    def _cluster_id(self) -> str:
+    def uid(self) -> str:
         """Return the cluster ID, or an empty string if the user or the release cannot provide it."""
         try:
             return str(self._management.get("global-parameters", "internal_cluster_id")["value"])

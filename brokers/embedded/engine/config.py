@@ -157,7 +157,7 @@ class ClusterConfig:
     def is_attached(self) -> bool:
         """True if this machine runs only a console, and no nodes (``brokers.embedded.supervisor.attach``).
 
-        There, ``host`` only names the console, and ``secret()`` is the ``attachment_key`` of the cluster secret.
+        There, ``host`` only names the console, and ``secret()`` is one of the ``AttachmentKeys``.
         """
         return bool(self.pinned)
 

@@ -9,11 +9,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
 
 import msgspec
 
 from brokers.embedded.engine.files import write_atomically
+
+EXPIRING_KEYS_FORMAT: Final = 18
+"""The cluster format from which ``attach`` issues keys that expire, and a password that needs such a key."""
 
 
 class Credential(StrEnum):
@@ -68,7 +71,7 @@ class Rotation:
 
 
 def attachment_key(secret: bytes) -> bytes:
-    """Derive the authentication key of consoles on machines without nodes. It does not reveal ``secret``."""
+    """Derive the value that consoles without nodes receive in place of ``secret``, which it does not reveal."""
     return hmac.digest(secret, b"attached console, version 1", "sha256")
 
 

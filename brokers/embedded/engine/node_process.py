@@ -118,6 +118,7 @@ class Node:
         for work in (
             self.scheduler.run_ticks(),
             self.base.credentials.join_secret.follow_file(),
+            self.base.credentials.attachment_keys.retire_permanent_key(lambda: self.peers.format),
             self.base.locator.run(),
             self.maintenance.disk_scan.run(),
         ):
@@ -127,7 +128,7 @@ class Node:
         await self.maintenance.startup.join()
         await self.sites.contact_before_serving()
         if self.metadata.state.site.is_writable:  # A standby has the definitions of its primary.
-            await self._definitions.run(self.calls.call)
+            await self._definitions.run(self.calls.call, self.metadata.state.cluster)
         self.alarms.check()  # The shares must be known before the first client.
         hosts = await self.listener.start()
         self.clock.in_use = True

@@ -10,6 +10,7 @@ from brokers.backup_storage.errors import BackupError
 from brokers.backup_storage.store import Store
 from brokers.domain.errors import ClusterError
 from brokers.features.backups.integrity import check_aborted_backups, check_backups, verify_newest
+from brokers.framework.operations import identity
 from brokers.models import Backup, BackupSchedule, Operation, latest_plausible_time
 from brokers.text.translatable import gettext as _
 
@@ -21,6 +22,7 @@ READING_OPERATION_TYPES: Final = ("restore", "restore-queue", "standby-rejoin", 
 
 def prune(schedule: BackupSchedule) -> None:
     """Delete expired scheduled backups and the remains of failed or canceled ones."""
+    identity.check_database()
     # A backup with a date in the future would displace all that are created until then.
     completed = schedule.cluster.backups.filter(completed__lte=latest_plausible_time(), scheduled=True)
     limits = schedule.keep_last, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly
@@ -118,4 +120,5 @@ def _reading_operation_id(backup: Backup) -> int | None:
 
 
 def _has_other_verified_backup(backup: Backup) -> bool:
-    return backup.cluster.complete_backups().filter(verified__isnull=False).exclude(pk=backup.pk).exists()
+    others = backup.cluster.complete_backups().exclude(pk=backup.pk)
+    return others.filter(verified__isnull=False, cluster_uid=backup.cluster_uid).exists()

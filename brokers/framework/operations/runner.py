@@ -13,7 +13,13 @@ from django.db.models import Q
 from django.utils import timezone, translation
 
 from brokers.domain.errors import ClusterError, RequestRejected
-from brokers.framework.operations import OPERATION_TYPES, background_type_names, requirements_of, worker
+from brokers.framework.operations import (
+    OPERATION_TYPES,
+    background_type_names,
+    identity,
+    requirements_of,
+    worker,
+)
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan, refuse_if, with_secret
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.confinement import adapter_for
@@ -77,11 +83,14 @@ def confirm(
     kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
+    identity.check_database()
+    cluster_uid = identity.read_cluster_uid(cluster)
     try:
         with transaction.atomic():
             return Operation.objects.create(
                 kind=kind.name,
                 cluster=cluster,
+                cluster_uid=cluster_uid,
                 target=target,
                 params=plan.params.as_json(),
                 plan=plan.as_json(),
@@ -159,6 +168,7 @@ def find_by_idempotency_key(
 
 def run(operation: Operation) -> Operation:
     """Run a confirmed operation in this thread and record the outcome. Do nothing if it has started."""
+    identity.check_database()
     confirmed = Operation.objects.filter(pk=operation.pk, state=Operation.State.CONFIRMED)
     if not confirmed.update(state=Operation.State.RUNNING):
         operation.refresh_from_db()
@@ -178,6 +188,7 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         span.add_event("step", step=step, percent=percent)
 
     try:
+        identity.check_cluster(operation)
         cluster, params = adapter_for(operation), kind.load(operation.params)
         outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
     except ClusterError as error:
@@ -214,6 +225,7 @@ def fail_abandoned() -> int:
     Background operations are skipped, because another worker resumes them. An unknown type belongs to a newer
     release, or was removed, so it fails only after ``UNKNOWN_TYPE_TIMEOUT``.
     """
+    identity.check_database()
     now = timezone.now()
     is_due = Q(kind__in=list(OPERATION_TYPES)) | Q(changed__lt=now - UNKNOWN_TYPE_TIMEOUT)
     timeouts = (
@@ -247,3 +259,4 @@ def fail_abandoned() -> int:
 def _finish(operation: Operation) -> None:
     operation.finished = timezone.now()
     operation.save()
+    identity.check_database()

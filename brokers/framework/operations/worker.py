@@ -14,12 +14,12 @@ from datetime import timedelta
 from typing import Any, Final
 
 from django.db import DatabaseError, transaction
-from django.db.models import F, Q, QuerySet
+from django.db.models import Q, QuerySet
 from django.utils import timezone
 
 from brokers.domain.errors import ClusterError
 from brokers.framework.db import leases
-from brokers.framework.operations import OPERATION_TYPES, background_type_names
+from brokers.framework.operations import OPERATION_TYPES, background_type_names, identity
 from brokers.framework.operations.base import RETRYABLE_ERRORS, BackgroundOperation, Job, Step, percent
 from brokers.framework.operations.confinement import adapter_for
 from brokers.framework.operations.verification import verify_outcome
@@ -41,8 +41,6 @@ SLEEP_INTERVAL_S: Final = 0.25
 """Interval at which a sleeping run checks for pause and cancel requests."""
 POLL_INTERVAL_S: Final = 0.5
 """Interval at which ``run_to_completion`` polls an operation that another process runs."""
-MAX_DELETION_IDLE_TIME: Final = timedelta(minutes=10)
-"""Time without a worker after which an operation that deletes messages fails instead of continuing."""
 
 State = Operation.State
 
@@ -88,57 +86,15 @@ def _runnable_operations() -> QuerySet[Operation]:
 
 def pause(operation: Operation) -> None:
     """Pause an operation before its next step, until ``resume`` is called. A cancellation prevails."""
-    _fail_idle_deletion(operation.pk)
     queryset = Operation.objects.filter(pk=operation.pk).exclude(
         control_request=Operation.ControlRequest.CANCEL
     )
     _request_action(queryset, Operation.ControlRequest.PAUSE)
+    identity.check_database()
     # No process would see the request for an unleased operation, so pause it directly.
     leases.unleased(queryset, LEASE_DURATION).filter(state=State.RUNNING, attempts=0).update(
         state=State.PAUSED, control_request="", lease="", changed=timezone.now()
     )
-
-
-def pause_all(reason: str) -> None:
-    """Pause all open operations and mark them as interrupted, because their saved progress may be stale.
-
-    Those that delete messages fail instead. A cancellation prevails.
-    """
-    _fail_deletions(Operation.objects.all())
-    queryset = Operation.objects.filter(state__in=Operation.OPEN_STATES)
-    queryset.update(attempts=F("attempts") + 1, step=reason, changed=timezone.now())
-    _request_action(
-        queryset.exclude(control_request=Operation.ControlRequest.CANCEL), Operation.ControlRequest.PAUSE
-    )
-
-
-def _fail_idle_deletion(pk: int) -> None:
-    """Fail an operation that deletes messages if no worker has run it recently, as after restoring a database dump.
-
-    Call this before any write that updates the time in ``changed``.
-    """
-    idle = Operation.objects.filter(pk=pk, changed__lt=timezone.now() - MAX_DELETION_IDLE_TIME)
-    _fail_deletions(leases.unleased(idle, LEASE_DURATION))
-
-
-def _fail_deletions(queryset: QuerySet[Operation]) -> None:
-    """Fail the open operations that delete messages, because their plans could now match newer messages."""
-    queryset = queryset.filter(state__in=Operation.OPEN_STATES)
-    for operation in queryset.all():
-        kind = OPERATION_TYPES.get(operation.kind)
-        if isinstance(kind, BackgroundOperation) and kind.deletes_messages:
-            queryset.filter(pk=operation.pk).update(
-                state=State.FAILED,
-                error=_(
-                    "This operation's recorded progress is out of date, so continuing could delete newer "
-                    "messages. Check the queues, and start it again if necessary."
-                ),
-                result=kind.partial_result(operation.cursor),
-                control_request="",
-                lease="",
-                finished=timezone.now(),
-                changed=timezone.now(),
-            )
 
 
 def cancel(operation: Operation) -> None:
@@ -148,6 +104,7 @@ def cancel(operation: Operation) -> None:
     """
     queryset = Operation.objects.filter(pk=operation.pk)
     _request_action(queryset, Operation.ControlRequest.CANCEL)
+    identity.check_database()
     unleased = leases.unleased(queryset, LEASE_DURATION).filter(
         state__in=(State.CONFIRMED, State.RUNNING, State.PAUSED)
     )
@@ -173,7 +130,7 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
     kind = OPERATION_TYPES.get(operation.kind)
     if isinstance(kind, BackgroundOperation):
         kind.check_resume(kind.load(operation.params))
-    _fail_idle_deletion(operation.pk)
+    identity.check_database()
     queryset = Operation.objects.filter(pk=operation.pk)
     if not queryset.filter(state=State.PAUSED).update(
         state=State.RUNNING, control_request="", lease="", leased_until=None, changed=timezone.now()
@@ -187,7 +144,6 @@ def resume(operation: Operation, *, dispatch: bool = True) -> None:
 
 def set_rate(operation: Operation, rate: int | None) -> None:
     """Limit the operation to ``rate`` units per second from its next step. None removes the limit."""
-    _fail_idle_deletion(operation.pk)
     Operation.objects.filter(pk=operation.pk).update(rate=rate, changed=timezone.now())
 
 
@@ -210,6 +166,8 @@ def run_slice(
         except _LeaseLost:
             logger.info("operation %d was taken over by another process", pk)
             return False
+        finally:
+            identity.check_database()
 
 
 def run_to_completion(operation: Operation, on_step: Callable[[Operation], None] | None = None) -> None:
@@ -233,7 +191,7 @@ def _request_action(queryset: Any, control_request: str) -> None:
 
 
 def _claim(pk: int) -> Operation | None:
-    _fail_idle_deletion(pk)
+    identity.check_database()
     now = timezone.now()
     queryset = _runnable_operations().filter(pk=pk)
     token = leases.acquire(queryset, LEASE_DURATION, state=State.RUNNING, changed=now)
@@ -301,6 +259,7 @@ class _Attempt:
     def _run_steps(self, deadline: float) -> bool:
         operation = self._operation
         cluster = adapter_for(operation)
+        identity.check_cluster(operation)
         if self._was_interrupted:
             self._kind.rollback(cluster, operation.cursor)
         if self._handle_stop_request():
@@ -308,6 +267,10 @@ class _Attempt:
         steps = self._generator = self._kind.steps(cluster, self._job)
         try:
             while True:
+                if identity.is_destructive(operation):
+                    identity.check_database()
+                    self._write()  # A restore has ended the lease.
+                    identity.check_cluster(operation)
                 started_at, rate = time.monotonic(), operation.rate
                 with trace_context.span("step") as span:
                     try:

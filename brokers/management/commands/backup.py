@@ -156,6 +156,7 @@ class Command(ClusterCommand):
 
     def _list(self, cluster: Cluster, as_json: bool) -> None:
         check_backups(cluster)
+        earlier_uids = cluster.earlier_uids()
         rows = [
             {
                 "name": backup.name,
@@ -169,6 +170,7 @@ class Command(ClusterCommand):
                 "verified": backup.verified and backup.verified.isoformat(),
                 "problem": backup.damage or key_problem(backup) or backup.problem,
                 "needs_other_key": backup.has_other_key,
+                "has_earlier_cluster_id": backup.cluster_uid in earlier_uids,
             }
             for backup in cluster.backups.all()
         ]
@@ -179,6 +181,7 @@ class Command(ClusterCommand):
             state = "complete" if row["complete"] else "partial" if row["partial"] else "incomplete"
             if row["problem"]:
                 state = f"{'needs another key' if row['needs_other_key'] else 'damaged'} ({row['problem']})"
+            state += ", earlier cluster ID" if row["has_earlier_cluster_id"] else ""
             verification = f"verified {row['verified']}" if row["verified"] else "never verified"
             self.stdout.write(
                 f"{row['name']}  {state}  {row['messages']} messages  {row['cut']}  {verification}"

@@ -28,13 +28,11 @@ from brokers.features.backups.discovery import (
 )
 from brokers.features.backups.operations.backup import BackUp
 from brokers.framework.db.encrypted_fields import key_id
-from brokers.framework.operations import runner, worker
+from brokers.framework.operations import identity, runner
 from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
 from brokers.system.environment import env
-from brokers.text.translatable import gettext as _
-from mqconsole.audit import chain
 
 MAX_CONSOLE_BACKUPS: Final = 24
 """The number of its own backups that this command retains. It is meant for cron, so it prunes older ones."""
@@ -181,13 +179,7 @@ def _prepare(staged: Path, manifest: Manifest) -> None:
         with transaction.atomic():
             _mark_completed(manifest)
             check_incomplete(Backup.objects.all())
-            worker.pause_all(
-                _(
-                    "The console has moved to another machine. Check this operation's progress, then "
-                    "resume or cancel it."
-                )
-            )
-            chain.append("console.recovered", manifest.name)
+            identity.check_database(restored_from=manifest.name)
     finally:
         connection.close()
         connection.settings_dict["NAME"] = live_name

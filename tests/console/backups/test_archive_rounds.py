@@ -325,6 +325,21 @@ def test_lost_rounds_become_a_gap(harness: ArchiverHarness, tmp_path: Path) -> N
     harness.check([harness.clock.now])
 
 
+def test_retention_keeps_the_last_data_of_a_lost_cluster(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 2)
+    monkeypatch.setattr(retention, "PRUNE_INTERVAL_S", 0.0)
+    harness.settings = ArchiveSettings(snapshot_interval_s=60.0, retention_s=10.0)
+    harness.logs.declare("orders").publish(b"a")
+    harness.round()
+    harness.logs.cluster, harness.logs.boot = "another", "second"
+    for _ in range(8):
+        harness.round()
+    harness.check()
+    assert "earlier cluster ID" in harness.archiver.problem
+
+
 def test_another_cluster_starts_a_new_timeline(harness: ArchiverHarness) -> None:
     harness.logs.declare("orders").publish(b"a")
     harness.round()

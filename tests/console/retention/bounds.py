@@ -50,7 +50,7 @@ BOUNDED: Final = {
             "brokers.BackupSchedule brokers.Demo monitoring.Collection monitoring.LatestValues"
         ),
         "The code defines the rows.": (
-            "audit.Head auth.Permission brokers.Retention contenttypes.ContentType "
+            "audit.Head auth.Permission brokers.DatabaseIdentity brokers.Retention contenttypes.ContentType "
             "django_celery_beat.PeriodicTasks monitoring.Heartbeat"
         ),
         "A copy of the deletions within an archive's retention period.": "brokers.DeletedQueue",

@@ -102,21 +102,21 @@ class JoinSecret:
     """The join secret of a running process, which follows changes to the file. Raises ``ConfigError``."""
 
     def __init__(self) -> None:
-        self._key = read_key()
+        self.current = read_key()
         self.is_weak = is_secret_weak()
 
     def key(self) -> bytes:
         """Return the current key. Raise ``ControlError`` if this machine has no join secret."""
-        if self._key is None:
+        if self.current is None:
             raise auth_failed(
                 "this member of the cluster has no join secret; set MQ_JOIN_SECRET_FILE and restart it"
             )
-        return self._key
+        return self.current
 
     async def follow_file(self) -> None:
         """Reload the file until canceled. While the file is invalid, the previous secret stays in use."""
         last_problem = ""
-        while self._key is not None:
+        while self.current is not None:
             await asyncio.sleep(RELOAD_INTERVAL_S)
             try:
                 key = await asyncio.to_thread(read_key)
@@ -126,6 +126,6 @@ class JoinSecret:
                     _log.warning("%s; the previous join secret stays in use", error)
                 last_problem = str(error)
                 continue
-            if key != self._key:
+            if key != self.current:
                 _log.info("the join secret has changed")
-            self._key, last_problem = key, ""
+            self.current, last_problem = key, ""

@@ -8,11 +8,12 @@ import logging
 import secrets
 import socket
 from collections.abc import AsyncIterator, Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, Protocol
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control.attachment_keys import AttachmentKeys
 from brokers.embedded.engine.control.connection_limiter import Admission
 from brokers.embedded.engine.control.protocol import (
     ATTACH_METHOD,
@@ -32,7 +33,7 @@ from brokers.embedded.engine.control.protocol import (
     too_busy,
 )
 from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle
-from brokers.embedded.engine.credentials import Keyring, attachment_key
+from brokers.embedded.engine.credentials import Keyring, fingerprint
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
 MAX_CONNECTIONS: Final = 256
@@ -71,7 +72,7 @@ class ControlApi(Protocol):
 class ControlServer:
     """Serves a ``ControlApi`` to clients that authenticate with a secret in ``keyring``.
 
-    With ``tls``, a client without a certificate may use the ``attachment_key`` of such a secret instead.
+    With ``tls``, a client without a certificate may use one of the ``attachment_keys`` instead.
 
     Args:
         tls: With TLS between machines, the certificates that clients must have.
@@ -86,6 +87,7 @@ class ControlServer:
         keyring: Keyring,
         *,
         tls: machine_keys.TlsContexts | None = None,
+        attachment_keys: AttachmentKeys | None = None,
         lookup_secret: auth.SecretLookup = lambda hello: None,
         on_invited: Callable[[str], None] = lambda address: None,
         keepalive: float = KEEPALIVE_INTERVAL_S,
@@ -94,6 +96,7 @@ class ControlServer:
         self._api = api
         self._keyring = keyring
         self._tls = tls
+        self._issued_keys = attachment_keys if tls else None
         self._lookup_secret = lookup_secret
         self._on_invited = on_invited
         self._throttle = LoginThrottle()
@@ -155,7 +158,7 @@ class ControlServer:
             writer.get_extra_info("socket").setsockopt(
                 socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._send_timeout * 1000)
             )
-            await self._run_connection(task, stream, admission, challenge)
+            await self._run_connection(task, stream, writer.transport, admission, challenge)
         except ControlError as error:
             unauthenticated_log.warning("closing the control API connection from %s: %s", stream.peer, error)
         except (EOFError, OSError):
@@ -171,7 +174,7 @@ class ControlServer:
             admission.release()
 
     def _attachment_keys(self) -> list[bytes]:
-        return [] if self._tls is None else [attachment_key(secret) for secret in self._keyring]
+        return [] if self._issued_keys is None else self._issued_keys.accepted()
 
     def _is_accepted(self, secret: bytes, certificate: str) -> bool:
         """Return whether the credentials currently belong to a cluster member or an attached console."""
@@ -220,15 +223,20 @@ class ControlServer:
         self,
         connection: asyncio.Task[None],
         stream: LineStream,
+        transport: asyncio.WriteTransport,
         admission: Admission,
         challenge: auth.Challenge,
     ) -> None:
         handshake = await self._authenticate(stream, challenge, admission.source)
         invitation = handshake.client_hello.get("invitation")
         is_attached = handshake.secret in self._attachment_keys()
+        if is_attached and self._issued_keys is not None:
+            self._issued_keys.abort_when_revoked(handshake.secret, transport)
 
         def check_trusted() -> None:
             """Raise ``ControlError`` if the client's machine is not, or is no longer, a cluster member."""
+            if is_attached and handshake.secret not in self._attachment_keys():
+                raise auth_failed("the key has expired, or the join secret has changed")
             if not is_attached and self._tls is not None and stream.certificate not in self._tls.trusted:
                 raise auth_failed("the client's machine is not a member of the cluster")
 
@@ -307,6 +315,8 @@ class ControlServer:
                 line = encode({"v": VERSION, "id": request_id, "end": True})
             else:
                 result = await self._api.call(method, params)
+                if method == ATTACH_METHOD and self._issued_keys is not None:
+                    _log_issued_key(stream.peer_host, fingerprint(self._issued_keys.issue()))
                 line = await encode_cooperatively({"v": VERSION, "id": request_id}, "result", result)
         except ControlError as error:
             line = encode({"v": VERSION, "id": request_id, "error": error.as_dict()})
@@ -350,6 +360,13 @@ class ControlServer:
             aclose = getattr(changes, "aclose", None)
             if aclose is not None:
                 await aclose()
+
+
+@lru_cache(maxsize=MAX_CONNECTIONS)  # Consoles and health checks ask for the same key every few seconds.
+def _log_issued_key(address: str, key_id: str) -> None:
+    _log.info(
+        "issued the administration key %.8s to %s, which has the join secret or cookie", key_id, address
+    )
 
 
 async def encode_cooperatively(message: dict[str, Any], key: str, content: object) -> bytes:

@@ -85,6 +85,7 @@ class ManagementAssembly:
             self.api,
             credentials.secrets,
             tls=credentials.tls,
+            attachment_keys=credentials.attachment_keys,
             lookup_secret=lambda hello: lookup_secret(hello) or machines.lookup_invitation_secret(hello),
         )
         attachments = AttachmentsApi(*layers, credentials)

@@ -44,6 +44,7 @@ class AttachmentsApi(ManagementApi):
             raise conflict("this cluster listens on loopback only; start it with MQ_HOST or MQ_PEERS")
         if console := command.console:
             self._record_call(console)
+        keys, password = self._credentials.attachment_keys, self._credentials.console_passwords.current
         return {
             "is_current": self._local.ready.is_set() and self._lease.is_valid(),
             "cluster_id": config.cluster_id,
@@ -51,8 +52,8 @@ class AttachmentsApi(ManagementApi):
             "next_id": config.next_free_id,
             "nodes": config.nodes,
             "certificates": sorted(tls.trusted),
-            "key": attachment_key(self._credentials.secrets.current).hex(),
-            "password": self._credentials.console_passwords.current.decode(),
+            "key": keys.issue().hex(),
+            "password": password.decode() if keys.issues_permanent_key else attachment_key(password).hex(),
         }
 
     def _record_call(self, console: str) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
+from brokers.embedded.engine.control.attachment_keys import AttachmentKeys
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.system.environment import env
 
@@ -43,3 +44,4 @@ class Credentials:
         self.secrets = config.secrets()
         self.console_passwords = config.console_passwords()
         self.join_secret = JoinSecret()
+        self.attachment_keys = AttachmentKeys(self.secrets, self.join_secret, config.format)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
+from brokers.embedded.engine.credentials import EXPIRING_KEYS_FORMAT, attachment_key
 
 SIGNATURE_HEADER: Final = "x-mqconsole-client-signature"
 
@@ -42,7 +43,10 @@ def _digest(key: bytes, address: str) -> str:
 def _keys(home: Path, second: int) -> tuple[bytes, ...]:
     """Return the keys for signing client addresses, current key first. Reloaded each ``second`` for rotations."""
     try:
-        return tuple(ClusterConfig.load(home).console_passwords())
+        config = ClusterConfig.load(home)
+        own = tuple(config.console_passwords())
+        attached = tuple(attachment_key(password).hex().encode() for password in own)
+        return attached + own if config.format >= EXPIRING_KEYS_FORMAT else own + attached
     except ConfigError as error:
         _log.warning("cannot authenticate the addresses of clients on the management port: %s", error)
         return ()

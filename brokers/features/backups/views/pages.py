@@ -67,6 +67,7 @@ class BackupsPage(Page):
         lag = archive.lag if archive is not None else None
         return {
             "backups": list(self.cluster.backups.select_related("operation")[:MAX_BACKUPS_LISTED]),
+            "earlier_uids": self.cluster.earlier_uids(),
             "point": schedule.recovery_point(self.cluster),
             "schedule": self.cluster.backup_schedules.first(),
             "store": Store().url,

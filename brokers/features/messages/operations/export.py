@@ -34,8 +34,9 @@ from brokers.features.dead_letters.operations import (
     resolve_selection,
     search_warnings,
 )
-from brokers.features.retention.operations import retention_period
+from brokers.features.retention.operations import RULES, retention_period
 from brokers.framework.db.encrypted_fields import mask_secrets
+from brokers.framework.operations import identity
 from brokers.framework.operations.base import (
     BackgroundOperation,
     Job,
@@ -280,6 +281,7 @@ def export_definitions(cluster: models.Cluster, user: Any, *, hashes: bool) -> D
         definitions = mask_definitions(definitions)
         for section in definitions.keys() & {"parameters", "global_parameters"}:
             definitions[section] = mask_secrets(definitions[section])
+    identity.check_database()
     now = timezone.now()
     models.Operation.objects.create(
         kind=Export.name,
@@ -349,7 +351,8 @@ def read_chunks(path: Path) -> Iterator[bytes]:
 
 def delete_expired(now: datetime | None = None) -> int:
     """Delete expired files and those of failed or canceled exports. Return the number deleted."""
-    cutoff = (now or timezone.now()) - retention_period("exports")
+    now = now or timezone.now()
+    cutoff = now - retention_period("exports")
     count = 0
     for file in _files():
         row = Operation.objects.filter(pk=int(file.stem)).first()
@@ -358,8 +361,11 @@ def delete_expired(now: datetime | None = None) -> int:
             or (row.state in DOWNLOADABLE_STATES and row.finished is not None and row.finished > cutoff)
         ):
             continue
-        file.unlink(missing_ok=True)
-        count += 1
+        with suppress(FileNotFoundError):
+            # A restored database knows neither the later exports nor their retention period.
+            if row is not None or file.stat().st_mtime < (now - RULES["exports"].maximum).timestamp():
+                file.unlink()
+                count += 1
     return count
 
 

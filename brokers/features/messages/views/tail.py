@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar
+from contextlib import suppress
+from typing import Any, ClassVar, Final
 
+from django.core.signing import BadSignature, TimestampSigner
 from django.http import QueryDict
-from django.utils.crypto import constant_time_compare, salted_hmac
 
 from brokers.adapters.interfaces.tails import TailKind, TailSource
 from brokers.features.messages.tail_reader import TailReader, TailStatus
@@ -17,6 +18,8 @@ from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import CLUSTER, VIEW, Access
 from brokers.framework.ui.form_values import parse_search
+
+START_TOKEN_TTL_S: Final = 3600
 
 
 class TailPage(Page):
@@ -39,15 +42,22 @@ class TailPage(Page):
         except ValueError as error:
             self.search_error = str(error)  # shown beside the field, which keeps the input
         self.binds_queue = self.cluster.adapter().tail_binds_queue
-        if self.binds_queue and constant_time_compare(query.get("start", ""), self.start_token):
-            self.cluster.authorize(Access(writes=(CLUSTER,)))
-            params["start"] = self.start_token
+        with suppress(BadSignature):  # The page then shows the Start button.
+            if self.binds_queue and self._signer.unsign(query.get("start", ""), START_TOKEN_TTL_S):
+                self.cluster.authorize(Access(writes=(CLUSTER,)))
+                params["start"] = query.get("start", "")
         return {name: value for name, value in params.items() if value}
 
     @property
     def start_token(self) -> str:
         """The value of the Start button. A binding changes the routing, so a forged link must not create one."""
-        return salted_hmac("start-tail", f"{self._user_id} {self.path}", algorithm="sha256").hexdigest()[:32]
+        return self._signer.sign("tail")
+
+    @property
+    def _signer(self) -> TimestampSigner:
+        """A signer whose tokens end with the user's sessions."""
+        sessions = self.cluster.principal and self.cluster.principal.user.get_session_auth_hash()
+        return TimestampSigner(salt=f"start-tail {self._user_id} {sessions} {self.path}", sep=".")
 
     @property
     def _user_id(self) -> int | None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from pathlib import Path
 
 import pytest
 
 from brokers.embedded.engine import machine_keys
-from brokers.embedded.engine.control import auth
+from brokers.embedded.engine.control import attachment_keys, auth
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
-from brokers.embedded.engine.control.join_secret import check_presented_certificate
+from brokers.embedded.engine.control.join_secret import JoinSecret, check_presented_certificate
 from brokers.embedded.engine.control.protocol import (
     ATTACH_METHOD,
     JOIN_SECRET,
@@ -21,7 +22,7 @@ from brokers.embedded.engine.control.protocol import (
     encode,
 )
 from brokers.embedded.engine.core.metadata import login_throttle
-from brokers.embedded.engine.credentials import attachment_key
+from brokers.embedded.engine.credentials import EXPIRING_KEYS_FORMAT, Keyring, attachment_key
 from tests.unit.engine.control.stub_server import SECRET, RunningServer
 from tests.unit.engine.control.test_client_server import ThreadedClient, run
 
@@ -137,12 +138,53 @@ def test_man_in_the_middle_cannot_relay_a_proof(tmp_path: Path) -> None:
     run(scenario())
 
 
+def create_keys(
+    cluster_format: int = EXPIRING_KEYS_FORMAT,
+) -> tuple[attachment_keys.AttachmentKeys, JoinSecret]:
+    source = JoinSecret()
+    source.current = b"key"
+    return attachment_keys.AttachmentKeys(Keyring(SECRET), source, cluster_format), source
+
+
+@pytest.mark.parametrize("change", ["replaced", "removed", "expired", "upgraded"])
+def test_attachment_key_ends_with_its_connections(
+    change: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attachment_keys, "RELOAD_INTERVAL_S", 0.01)
+    monkeypatch.setattr(attachment_keys, "ATTACH_INTERVAL_S", 0)
+
+    async def scenario() -> None:
+        keys, source = create_keys(EXPIRING_KEYS_FORMAT - (change == "upgraded"))
+        key, tls = keys.issue(), machine_keys.unverified_client()
+        assert (key == attachment_key(SECRET)) == (change == "upgraded")
+        async with RunningServer("node1", tls=links_of(tmp_path), attachment_keys=keys) as served:
+            stream = LineStream(
+                *await asyncio.open_connection(served.endpoint.host, served.endpoint.port, ssl=tls)
+            )
+            await auth.client_handshake(stream, key, auth.CONTROL)
+            if change == "upgraded":
+                await keys.retire_permanent_key(lambda: EXPIRING_KEYS_FORMAT)
+            elif change == "expired":
+                tomorrow = time.time() + 24 * 3600
+                monkeypatch.setattr(time, "time", lambda: tomorrow)
+            else:
+                source.current = b"new" if change == "replaced" else None
+            with pytest.raises((EOFError, ConnectionError)):
+                await stream.read_line()
+            await stream.close()
+            with pytest.raises(ControlError, match="does not know"):
+                await ThreadedClient([served.endpoint], key, tls).call_async("ping")
+
+    run(scenario())
+
+
 def test_attachment_key_reaches_no_method_that_reveals_its_successor(tmp_path: Path) -> None:
     async def scenario() -> None:
         contexts = links_of(tmp_path)
-        async with RunningServer("node1", tls=contexts) as served:
+        keys = create_keys()[0]
+        async with RunningServer("node1", tls=contexts, attachment_keys=keys) as served:
             tls = machine_keys.pinning_client((contexts.own_certificate,))
-            console = ThreadedClient([served.endpoint], attachment_key(SECRET), tls)
+            console = ThreadedClient([served.endpoint], keys.issue(), tls)
             for method in ("join", "attach", "rotation_begin"):
                 with pytest.raises(ControlError, match="may not call"):
                     await console.call_async(method)

@@ -84,8 +84,8 @@ class Machines(Api):
         self._replication = cluster.replication
         self._calls = cluster.calls
         self._commit = committer.commit
-        self._invitations: dict[str, tuple[bytes, float]] = {}
-        """The secret and the creation time of each invitation."""
+        self._invitations: dict[str, tuple[bytes, float, bytes | None]] = {}
+        """The secret and the creation time of each invitation, and the join key with which it ends."""
         self._sync_task: asyncio.Task[None] | None = None
         self._needs_sync = False
         self._is_metadata_current = False
@@ -192,7 +192,8 @@ class Machines(Api):
         name, secret = secrets.token_hex(4), secrets.token_urlsafe(18)
         now = self._scheduler.now()
         self._invitations = {k: v for k, v in self._invitations.items() if now - v[1] < INVITATION_TTL_S}
-        self._invitations[name] = secret.encode(), now
+        self._invitations[name] = secret.encode(), now, self._credentials.join_secret.current
+        _log.info("issued the invitation %s", name)
         return {
             "invitation": f"{host_and_port(me.host, me.peer)}/{name}.{secret}",
             "seconds": INVITATION_TTL_S,
@@ -237,6 +238,10 @@ class Machines(Api):
             raise auth_failed(
                 "this invitation was already used, is over an hour old, or belongs to another cluster; "
                 "create a new one"
+            )
+        if invitation[2] != self._credentials.join_secret.current:
+            raise auth_failed(
+                "the join secret has changed since this invitation was created; create a new one"
             )
         return invitation[0]
 

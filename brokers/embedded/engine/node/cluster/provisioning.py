@@ -118,12 +118,12 @@ class StartupDefinitions:
         self._record_path = local.config.folder / IMPORTED_DEFINITIONS
         self._record_at_start = self._read_record() if self._documents else ""
 
-    async def run(self, call: Call) -> None:
+    async def run(self, call: Call, cluster_id: str) -> None:
         """Import the definitions with the control API's ``call``. Raise ``ConfigError`` if that fails."""
         documents, self._documents = self._documents, {}
         if not documents:
             return
-        digest = await asyncio.to_thread(_digest, self._local.config.cluster_id, list(documents.values()))
+        digest = await asyncio.to_thread(_digest, cluster_id, list(documents.values()))
         with self._record_path.with_suffix(".lock").open("w") as lock:
             while not _try_lock(lock.fileno()):  # noqa: ASYNC110  Another process holds the lock.
                 await asyncio.sleep(LOCK_POLL_INTERVAL_S)

@@ -9,6 +9,7 @@ from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.core.metadata.topology import NodeInfo
 from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.raft.records import METADATA_GROUP
+from brokers.embedded.engine.credentials import fingerprint
 from brokers.embedded.engine.node.cluster.machines import Machines
 from brokers.embedded.engine.node.cluster.membership import Memberships, initial_metadata_membership
 from brokers.embedded.engine.node.cluster.metadata_service import MetadataService
@@ -122,8 +123,10 @@ class Startup:
             return
         self._bootstrapping = True
         nodes = [NodeInfo(node.id, node.name, node.addresses) for node in config.nodes]
+        # cluster.json can outlive the data, so each bootstrap has its own ID.
+        cluster_id = fingerprint(f"{config.cluster_id} {self._local.boot}".encode())
         # Not the newest format: another founder may run an older release.
-        command = self._default_access.bootstrap_command(config.cluster_id, nodes, config.format)
+        command = self._default_access.bootstrap_command(cluster_id, nodes, config.format)
         self._service.submit(command, self._bootstrapped, self._scheduler.now())
 
     def _bootstrapped(self, result: object) -> None:

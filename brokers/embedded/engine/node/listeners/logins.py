@@ -23,7 +23,7 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.login_throttle import LoginThrottle, source_key
 from brokers.embedded.engine.core.metadata.passwords import DUMMY_HASH, verify_password
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.credentials import Keyring
+from brokers.embedded.engine.credentials import Keyring, attachment_key
 from brokers.embedded.engine.node.listeners import addresses
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.system.environment import env
@@ -83,7 +83,7 @@ class Logins:
         if user == CONSOLE_USER and (connection.loopback or connection.is_tunneled):
             credentials = password.encode("utf-8", "surrogateescape")
             if connection.mechanism != EXTERNAL and any(
-                hmac.compare_digest(credentials, known) for known in self._console
+                hmac.compare_digest(credentials, known) for known in self._console_passwords(connection)
             ):
                 self._console_logins[connection] = credentials
                 done(None)
@@ -93,6 +93,11 @@ class Logins:
             self.reject(connection, user, connection.login_restriction, done)
         else:
             self.check_user(connection, user, password, done, connection)
+
+    def _console_passwords(self, connection: ClientConnection) -> list[bytes]:
+        """Accept an attached console's password only in a tunnel, so that it ends with the tunnel's key."""
+        derived = [attachment_key(known).hex().encode() for known in self._console if connection.is_tunneled]
+        return [*self._console, *derived]
 
     def check_user(
         self,
@@ -144,7 +149,7 @@ class Logins:
         return [
             connection
             for connection, password in self._console_logins.items()
-            if password not in self._console and not connection.is_released
+            if password not in self._console_passwords(connection) and not connection.is_released
         ]
 
     def _wrap_with_counters(self, done: CompletionCallback) -> CompletionCallback:

@@ -6,12 +6,13 @@ After the handshake, the connection carries plain AMQP. Only the console's own u
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from brokers.embedded.engine.control import auth
 from brokers.embedded.engine.control.protocol import ControlError, auth_failed, unavailable
-from brokers.embedded.engine.credentials import Keyring, attachment_key
+from brokers.embedded.engine.credentials import Keyring
 from brokers.embedded.engine.safe_log import unauthenticated_log
 
 if TYPE_CHECKING:
@@ -65,8 +66,13 @@ class TunnelHandshake(asyncio.Protocol):
         line, _, rest = data.partition(b"\n")
         if rest:
             raise auth_failed("the client sent data before the handshake was complete")
-        current, *others = map(attachment_key, self._credentials.secrets)
-        reply = auth.ServerHandshake(Keyring(current, others), auth.TUNNEL, self._challenge).receive(line)
+        keys = self._credentials.attachment_keys
+        if not (accepted := keys.accepted()):
+            raise auth_failed("this node has no join secret")
+        handshake = auth.ServerHandshake(Keyring(accepted[0], accepted[1:]), auth.TUNNEL, self._challenge)
+        reply = handshake.receive(line)
+        # A tunnel ends with the secrets, but not with its key's period, which would interrupt operations.
+        keys.abort_when_revoked(handshake.secret, self._transport, time.time())
         if not self._local.ready.is_set() or self._local.draining:
             raise unavailable(f"{self._local.me.name} is starting or shutting down")
         return reply

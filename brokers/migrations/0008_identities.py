@@ -1,0 +1,29 @@
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = (("brokers", "0007_backup_key_id"),)
+
+    operations = (
+        migrations.CreateModel(
+            name="DatabaseIdentity",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, verbose_name="ID", serialize=False
+                    ),
+                ),
+                ("location", models.TextField()),
+                ("generation", models.PositiveBigIntegerField(default=0)),
+            ],
+            options={"default_permissions": ()},
+        ),
+        migrations.AddField(
+            model_name="operation",
+            name="cluster_uid",
+            field=models.TextField(
+                db_default="", default="", help_text="The cluster's ID at the confirmation."
+            ),
+        ),
+    )
