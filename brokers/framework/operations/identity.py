@@ -38,7 +38,7 @@ def is_destructive(operation: Operation) -> bool:
 def read_cluster_uid(cluster: Cluster) -> str:
     """Return the ID of a cluster's data, or an empty string: a cluster that is down can still be repaired."""
     with suppress(ClusterError):
-        return cluster.adapter().uid()
+        return cluster.adapter().uid().encode("unicode_escape").decode()  # PostgreSQL cannot store NUL.
     return ""
 
 

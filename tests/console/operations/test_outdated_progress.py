@@ -14,7 +14,7 @@ from django.utils import timezone
 from brokers.features.backups import deletion, schedule
 from brokers.features.messages.operations import export
 from brokers.framework.operations import OPERATION_TYPES, identity, runner, worker
-from brokers.framework.operations.base import BackgroundOperation
+from brokers.framework.operations.base import BackgroundOperation, Plan
 from brokers.models import BackupSchedule, Cluster, DatabaseIdentity, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
@@ -60,7 +60,8 @@ def restore(db: None, django_capture_on_commit_callbacks: Any) -> Callable[[], N
 
 
 def confirm_purge(row: Cluster) -> Operation:
-    return runner.plan_and_confirm(OPERATION_TYPES["purge"], row, {"queues": [["/", "orders"]]})
+    kind = OPERATION_TYPES["purge"]
+    return runner.confirm(kind, row, Plan(params=kind.load({"queues": [["/", "orders"]]})))
 
 
 @pytest.mark.parametrize("state", [State.CONFIRMED, State.RUNNING, State.PAUSED])
