@@ -58,6 +58,7 @@ def console(_console_of_module: Services) -> Iterator[Services]:
         yield _console_of_module
         with closing(sqlite3.connect(path)) as database:
             saved.backup(database)
+        path.with_name("database-generation").unlink(missing_ok=True)  # This reset is not a restore.
 
 
 def test_an_unencrypted_backup_does_not_contain_the_database(console: Services, tmp_path: Path) -> None:

@@ -44,6 +44,11 @@ def read_cluster_uid(cluster: Cluster) -> str:
 
 def check_cluster(operation: Operation) -> None:
     """Raise ``ClusterError`` if the cluster has other data than when ``operation`` was confirmed."""
+    if not operation.cluster_uid and is_destructive(
+        operation
+    ):  # confirmed in an outage, or by an earlier release
+        operation.cluster_uid = read_cluster_uid(operation.cluster)
+        operation.save(update_fields=["cluster_uid"])
     if not operation.cluster_uid or (uid := read_cluster_uid(operation.cluster)) == operation.cluster_uid:
         return
     if uid:
