@@ -84,7 +84,6 @@ def confirm(
     kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
-    identity.check_database()
     cluster_uid = identity.read_cluster_uid(cluster)
     fail_abandoned(cluster=cluster, kind=kind.name, target=target)
     is_inline = not isinstance(kind, BackgroundOperation)

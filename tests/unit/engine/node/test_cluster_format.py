@@ -38,7 +38,7 @@ def test_new_cluster_has_the_format_of_its_founders_not_of_its_first_leader(tmp_
     assemble(
         Startup,
         metadata=Metadata(),
-        local=SimpleNamespace(config=config),
+        local=SimpleNamespace(boot=1, config=config),
         replication=MagicMock(),
         scheduler=MagicMock(),
         service=service,
