@@ -67,7 +67,7 @@ class Broadcaster:
     def _relay(self) -> None:
         from redis import Redis  # Most installations never need to load it.
 
-        client: Any = Redis.from_url(settings.REDIS_URL, socket_timeout=REDIS_TIMEOUT_S)
+        client: Any = Redis.from_url(settings.REDIS_URL.reveal(), socket_timeout=REDIS_TIMEOUT_S)
         with client, client.pubsub() as subscription:
             subscription.subscribe(REDIS_CHANNEL)
             received_at, probe_at = time.monotonic(), 0.0
@@ -89,7 +89,7 @@ broadcaster = Broadcaster()
 
 def check_redis_authentication(**kwargs: Any) -> list[checks.CheckMessage]:
     """Warn if ``REDIS_URL`` has no password, no client certificate and no Unix socket."""
-    url = urlsplit(settings.REDIS_URL)
+    url = urlsplit(settings.REDIS_URL.reveal())
     has_credentials = url.password or parse_qs(url.query).keys() & {"password", "ssl_certfile"}
     if not settings.REDIS_URL or url.scheme == "unix" or has_credentials:
         return []

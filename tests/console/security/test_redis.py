@@ -62,6 +62,6 @@ def test_celery_rejects_pickles(tmp_path: Path) -> None:
     ],
 )
 def test_the_deployment_check_reports_a_missing_password(url: str, is_reported: bool, settings: Any) -> None:
-    settings.REDIS_URL = url
+    settings.REDIS_URL = SecretUrl(url)
     messages = checks.run_checks(tags=[checks.Tags.security], include_deployment_checks=True)
     assert ("mqconsole.W001" in {message.id for message in messages}) is is_reported

@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = (("brokers", "0007_backup_key_id"),)
+    dependencies = (("brokers", "0008_event_queue"),)
 
     operations = (
         migrations.CreateModel(
