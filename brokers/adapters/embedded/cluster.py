@@ -137,6 +137,9 @@ class EmbeddedCluster(Adapter):
                 "add_local_node": NO_LOCAL_NODES,
             }
 
+    def uid(self) -> str:
+        return self._call(api.GetClusterInfo())["id"]
+
     def amqp_addresses(self) -> tuple[str, ...]:
         addresses = [node.amqp for node in self._latest_snapshot().nodes]
         return tuple(address if "://" in address else f"amqp://{address}" for address in addresses)

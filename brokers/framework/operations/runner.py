@@ -19,6 +19,7 @@ from brokers.framework.operations import (
     OPERATION_TYPES,
     background_type_names,
     guard,
+    identity,
     requirements_of,
     worker,
 )
@@ -87,6 +88,7 @@ def confirm(
     kind = kind.executor_for(plan.params)
     with translation.override("en"):  # stored in English; ``format_target`` translates it
         target = kind.target(plan.params)
+    cluster_uid = identity.read_cluster_uid(cluster)
     fail_abandoned(cluster=cluster, kind=kind.name, target=target)
     is_inline = not isinstance(kind, BackgroundOperation)
     try:
@@ -94,6 +96,7 @@ def confirm(
             return Operation.objects.create(
                 kind=kind.name,
                 cluster=cluster,
+                cluster_uid=cluster_uid,
                 target=target,
                 params=plan.params.as_json(),
                 plan=plan.as_json() | guard.record_authorizer(principal),
@@ -180,6 +183,7 @@ def find_by_idempotency_key(
 
 def run(operation: Operation) -> Operation:
     """Run a confirmed operation in this thread and record the outcome. Do nothing if it has started."""
+    identity.check_database()
     confirmed = Operation.objects.filter(pk=operation.pk, state=Operation.State.CONFIRMED)
     if not confirmed.update(state=Operation.State.RUNNING):
         operation.refresh_from_db()
@@ -203,6 +207,7 @@ def _run(operation: Operation, span: trace_context.Span) -> Operation:
         span.add_event("step", step=step, percent=percent)
 
     try:
+        identity.check_cluster(operation)
         cluster, params = adapter_for(operation), kind.load(operation.params)
         with forbid_statistics():
             outcome = verify_outcome(kind, cluster, params, kind.run(cluster, params, report))
@@ -240,6 +245,7 @@ def fail_abandoned(**filters: Any) -> int:
     Background operations are skipped, because another worker resumes them. An unknown type belongs to a newer
     release, or was removed, so it fails only after ``UNKNOWN_TYPE_TIMEOUT``.
     """
+    identity.check_database()
     now = timezone.now()
     is_due = Q(kind__in=list(OPERATION_TYPES)) | Q(changed__lt=now - UNKNOWN_TYPE_TIMEOUT)
     timeouts = (
@@ -275,3 +281,4 @@ def fail_abandoned(**filters: Any) -> int:
 def _finish(operation: Operation) -> None:
     operation.finished = timezone.now()
     operation.save()
+    identity.check_database()

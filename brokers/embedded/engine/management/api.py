@@ -198,9 +198,8 @@ class NodeApi(ManagementApi):
         started_at = self._scheduler.now()
         try:
             self._replication.multi.transfer(info.group, best.node)
-            if (
-                not command.if_caught_up
-            ):  # An operator's choice. The balancer must know before it sees the result.
+            # The balancer must know of an operator's choice before it sees the result.
+            if not command.if_caught_up:
                 self._nodes.balancer.pin(info.group, best.node)
             if command.if_empty:
                 self._queues.leaders.suspend(queue.replica)  # It must accept nothing more.
