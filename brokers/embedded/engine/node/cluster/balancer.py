@@ -205,7 +205,9 @@ class Balancer:
         now = self._scheduler.now()
         live = self._directory.live_nodes()
         if (eligible := self.eligible_nodes) != self._eligible:
-            self._eligible, self._is_repairing = eligible, True
+            # The start of a new cluster is no fault. Its restart is one, and raises the term.
+            is_first_start = not self._eligible and self._replication.multi.status(METADATA_GROUP).term <= 1
+            self._eligible, self._is_repairing = eligible, not is_first_start
             self._held_until.clear()
         if now >= self._next_sample_at:
             self._next_sample_at = now + WINDOW_S
