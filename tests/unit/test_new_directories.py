@@ -10,9 +10,9 @@ import pytest
 
 from brokers.backup_storage.archive.store import IDENTITY_FILE, ArchiveStore
 from brokers.backup_storage.store import Store
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.storage.catalog import LogSettings
 from brokers.embedded.engine.storage.log import Log
+from brokers.system.files import write_atomically
 
 
 def write_backup(root: Path) -> None:

@@ -24,11 +24,11 @@ import msgspec
 from brokers.embedded.engine import hosts, machine_keys
 from brokers.embedded.engine.cluster_format import FIRST_FORMAT, NEWEST_FORMAT, OLDEST_FORMAT
 from brokers.embedded.engine.credentials import Credential, Keyring, Rotation
-from brokers.embedded.engine.files import locked, write_atomically
 from brokers.embedded.engine.hosts import MAX_PORT
 from brokers.system.directories import create_directory
 from brokers.system.environment import MAX_NODES, env
 from brokers.system.environment import ConfigError as ConfigError
+from brokers.system.files import locked, write_atomically
 
 DEFAULT_NODES = 3
 DEFAULT_AMQP_PORT = 5672

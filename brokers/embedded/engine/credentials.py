@@ -13,7 +13,7 @@ from typing import Final, Self
 
 import msgspec
 
-from brokers.embedded.engine.files import write_atomically
+from brokers.system.files import write_atomically
 
 EXPIRING_KEYS_FORMAT: Final = 18
 """The cluster format from which ``attach`` issues keys that expire, and a password that needs such a key."""

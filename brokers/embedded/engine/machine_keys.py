@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
-from brokers.embedded.engine.files import write_atomically
+from brokers.system.files import write_atomically
 
 KEY_FILE: Final = "machine.key"
 CERTIFICATE_FILE: Final = "machine.pem"

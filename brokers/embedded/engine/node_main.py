@@ -19,7 +19,6 @@ import uvloop
 
 from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.embedded.engine.files import raise_open_file_limit
 from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.node.heap import RECLAIM_INTERVAL_S, HeapReclaimer
 from brokers.embedded.engine.node_process import Node
@@ -27,6 +26,7 @@ from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.errors import StorageError
 from brokers.system.allocator import use_one_arena
 from brokers.system.environment import env
+from brokers.system.files import raise_open_file_limit
 
 _log = logging.getLogger("brokers.embedded.engine.node")
 

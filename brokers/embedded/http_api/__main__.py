@@ -17,7 +17,6 @@ from typing import Final
 import uvloop
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
-from brokers.embedded.engine.files import raise_open_file_limit
 from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.http_api import PROCESS_NAME
@@ -26,6 +25,7 @@ from brokers.embedded.http_api.console.upstream import ConsoleAddress
 from brokers.embedded.http_api.server.process import HttpServer
 from brokers.embedded.http_api.server.settings import Settings
 from brokers.system.environment import env
+from brokers.system.files import raise_open_file_limit
 
 NICE_INCREMENT: Final = 5
 """The process's nice value, so that consensus and AMQP clients take precedence over listings and scrapes."""

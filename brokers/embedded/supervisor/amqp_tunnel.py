@@ -25,9 +25,9 @@ from brokers.embedded.engine.control.client import (
     endpoints_of,
 )
 from brokers.embedded.engine.control.protocol import ControlError, LineStream
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.resolver import connect_first, resolve
 from brokers.embedded.supervisor.home import HomeLock
+from brokers.system.files import write_atomically
 
 _NODE_PREFIX: Final = b"@"
 _READ_BYTES: Final = 256 * 1024

@@ -41,7 +41,6 @@ from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core.formation import Conflict, Member, Removed, find_strays, review_membership
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
 from brokers.embedded.engine.credentials import Keyring
-from brokers.embedded.engine.files import rename_durably, write_atomically
 from brokers.embedded.engine.hosts import canonical_host, is_ip_address
 from brokers.embedded.engine.peer_list import Peer, PeerList, configured_peers
 from brokers.embedded.supervisor.applicant import Application, remove_applicant_files
@@ -49,6 +48,7 @@ from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread, m
 from brokers.embedded.supervisor.home import HomeError, Layout, set_data_aside
 from brokers.embedded.supervisor.supervisor import Supervisor
 from brokers.system.environment import env
+from brokers.system.files import rename_durably, write_atomically
 
 MIN_RETRY_INTERVAL_S: Final = 0.1
 MAX_RETRY_INTERVAL_S: Final = 1.0

@@ -29,13 +29,13 @@ from brokers.embedded.engine.control.server import ControlServer
 from brokers.embedded.engine.core import formation
 from brokers.embedded.engine.core.formation import Applicant, EmptyMachine, Plan
 from brokers.embedded.engine.credentials import Keyring
-from brokers.embedded.engine.files import remove_durably, write_atomically
 from brokers.embedded.engine.node_names import name_for_host
 from brokers.embedded.engine.peer_list import FORMATION_STATUS_FILE
 from brokers.embedded.supervisor.admission import check_node_ports, request_admission
 from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread
 from brokers.embedded.supervisor.home import HomeError
 from brokers.system.environment import env
+from brokers.system.files import remove_durably, write_atomically
 
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0

@@ -26,11 +26,11 @@ from brokers.embedded.engine.control import api, join_secret
 from brokers.embedded.engine.control.client import ControlClient, Endpoint
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.credentials import Credential
-from brokers.embedded.engine.files import locked, write_atomically
 from brokers.embedded.engine.peer_list import configured_peers
 from brokers.embedded.engine.resolver import ResolutionError, resolve_blocking
 from brokers.system.directories import create_directory
 from brokers.system.environment import env
+from brokers.system.files import locked, write_atomically
 
 _log = logging.getLogger(__name__)
 

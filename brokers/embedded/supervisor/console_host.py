@@ -17,7 +17,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST
-from brokers.embedded.engine.files import write_atomically
+from brokers.system.files import write_atomically
 
 DATABASE: Final = "console.sqlite3"
 WORKER_GONE_TIMEOUT_S: Final = 20.0

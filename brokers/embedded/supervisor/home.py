@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Final, Self
 
 from brokers.embedded.engine.config import ClusterConfig, check_home_format, cluster_bind_addresses
-from brokers.embedded.engine.files import rename_durably
 from brokers.embedded.engine.node.listeners import addresses
 from brokers.embedded.engine.node.listeners.protocol_ports import local_ports
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.private_files import make_home_private
+from brokers.system.files import rename_durably
 
 AMQP_HOST_SETTINGS: Final = "MQ_HOST or MQ_AMQP_LISTEN"
 

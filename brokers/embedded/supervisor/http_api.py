@@ -9,7 +9,6 @@ from typing import Final
 from urllib.parse import urljoin
 
 from brokers.embedded.engine.config import ClusterConfig
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.http_api import PROCESS_NAME
 from brokers.embedded.http_api.console.upstream import REMOTE_CONSOLE_FILE
 from brokers.embedded.http_api.server.settings import IPV6_LOOPBACK, Listener, Service, Settings
@@ -17,6 +16,7 @@ from brokers.embedded.supervisor.child import WITHOUT_CONSOLE_SECRETS, Child, Pr
 from brokers.embedded.supervisor.home import AMQP_HOST_SETTINGS, HomeError, Port, check_ports
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
 from brokers.system.environment import env
+from brokers.system.files import write_atomically
 
 STARTUP_TIMEOUT_S: Final = 60.0
 GRACE_PERIOD_S: Final = 5.0

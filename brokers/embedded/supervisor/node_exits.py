@@ -19,10 +19,10 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
 from brokers.embedded.engine.control.log_rows import ExitReason, LogQuery, NodeExit
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.log_files import SUPERVISOR_LOGGER, RunRecord, read_node_log
 from brokers.embedded.engine.node.resource_limits import count_oom_kills
 from brokers.embedded.engine.safe_log import shorten
+from brokers.system.files import write_atomically
 
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 OOM_SAMPLE_INTERVAL_S: Final = 5.0

@@ -10,9 +10,9 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.engine.files import write_atomically
 from brokers.system.directories import create_directory
 from brokers.system.environment import env
+from brokers.system.files import write_atomically
 
 _GROUP_AND_OTHERS: Final = 0o077
 _TRAVERSE: Final = 0o011

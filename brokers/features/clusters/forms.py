@@ -169,7 +169,7 @@ class ClusterForm(forms.ModelForm):
             self.add_error("commands_to", str(error))
         return commands
 
-    def _clean_urls(self, name: str, parse: Callable[[str], str]) -> list[str]:
+    def _clean_urls(self, name: str, parse: Callable[[SecretUrl], str]) -> list[str]:
         try:
             return endpoints.parse_urls(self.cleaned_data.get(name, ""), parse)
         except ValueError as error:

@@ -15,11 +15,11 @@ from django.db.models import F, Max
 from django.utils import timezone
 
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
-from brokers.embedded.engine.files import locked, write_atomically
 from brokers.framework.operations import OPERATION_TYPES, guard
 from brokers.framework.operations.base import BackgroundOperation
 from brokers.models import Backup, Cluster, DatabaseIdentity, Operation
 from brokers.signals import action_performed
+from brokers.system.files import locked, write_atomically
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)

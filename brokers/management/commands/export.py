@@ -9,12 +9,12 @@ from typing import Any
 
 from django.core.management import CommandError
 
-from brokers.embedded.engine.files import open_output
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
 from brokers.management.common import QueueCommand, print_result, run_operation
 from brokers.management.options import add_parameter_options
 from brokers.models import Cluster, Operation
+from brokers.system.files import open_output
 
 
 class Command(QueueCommand):

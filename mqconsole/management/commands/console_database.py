@@ -17,7 +17,6 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import Manifest, read_manifest
 from brokers.backup_storage.store import Store
 from brokers.domain.errors import ClusterError
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.supervisor import console_host
 from brokers.features.backups import console_database, deletion
 from brokers.features.backups.discovery import (
@@ -33,6 +32,7 @@ from brokers.management.common import run_and_report
 from brokers.management.subcommands import Subcommands
 from brokers.models import Backup, Cluster, Operation
 from brokers.system.environment import env
+from brokers.system.files import write_atomically
 
 MAX_CONSOLE_BACKUPS: Final = 24
 """The number of its own backups that this command retains. It is meant for cron, so it prunes older ones."""

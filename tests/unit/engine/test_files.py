@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from brokers.embedded.engine.files import open_output
+from brokers.system.files import open_output
 
 
 def write(path: Path, *parts: str) -> None:

@@ -12,7 +12,7 @@ from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine import PRODUCT_FIELDS, RABBITMQ_VERSION
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definitions import without_link_resources
-from brokers.embedded.engine.files import open_output
+from brokers.system.files import open_output
 
 
 def _check_format(cli: Invocation) -> None:

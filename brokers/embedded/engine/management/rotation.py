@@ -27,10 +27,10 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import bad_params, conflict, no_quorum
 from brokers.embedded.engine.core.metadata import commands
 from brokers.embedded.engine.credentials import Credential, Rotation, fingerprint
-from brokers.embedded.engine.files import locked, remove_durably, write_atomically
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.cluster.rpc import parse_report_time
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
+from brokers.system.files import locked, remove_durably, write_atomically
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.control.server import ControlServer

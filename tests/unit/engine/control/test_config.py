@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
-from brokers.embedded.engine.files import write_atomically
+from brokers.system.files import write_atomically
 
 
 def test_cluster_config_is_created_once_and_then_loaded(tmp_path: Path) -> None:

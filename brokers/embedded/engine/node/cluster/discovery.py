@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.discovery import MachineState
 from brokers.embedded.engine.core.formation import KnownNode, Member
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
 from brokers.embedded.engine.node.cluster.rpc import Api
 from brokers.system.environment import MAX_REJOIN_DELAY_S
+from brokers.system.files import write_atomically
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease

@@ -23,9 +23,9 @@ from brokers.embedded.engine.core.metadata.authorization import CONSOLE_USER
 from brokers.embedded.engine.core.metadata.passwords import SALT_BYTES, hash_password
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, NodeInfo, Permission, User
 from brokers.embedded.engine.core.routing.patterns import check_pattern
-from brokers.embedded.engine.files import write_atomically
 from brokers.embedded.engine.node.local_node import LocalNode
 from brokers.system.environment import env
+from brokers.system.files import write_atomically
 
 LOCK_POLL_INTERVAL_S: Final = 0.05
 RETRY_INTERVAL_S: Final = 1.0
