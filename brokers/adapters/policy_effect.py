@@ -75,14 +75,15 @@ def _compare_settings(
     )
     keeps_dead_letters = has_same_route and old.keeps_unroutable <= new.keeps_unroutable
     if old.dead_letter_exchange is not None and not keeps_dead_letters:
-        yield "dead-letter-exchange", backlog
+        yield "dead-letter-exchange", UNKNOWN if backlog.is_zero else backlog  # A retry queue is often empty.
     if old.dead_letter_exchange is None and is_stricter(new.delivery_limit, old.delivery_limit):
         yield "delivery-limit", backlog
     if queue.type == "quorum" and (
         new.retention < old.retention or new.retention_bytes < old.retention_bytes
     ):
         yield "retention", UNKNOWN
-    if can_lose_while_waiting(after) and (
+    keeps_old_ttl = has_fixed_ttl and before.ttl is not None and not backlog.is_zero
+    if (can_lose_while_waiting(after) or (keeps_old_ttl and new.dead_letter_exchange is None)) and (
         new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
     ):
         yield "delivery-paused" if new.gate.is_paused else "delivery-rate", UNKNOWN

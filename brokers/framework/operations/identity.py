@@ -6,12 +6,13 @@ import logging
 import os
 import time
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
 from django.conf import settings
 from django.db import connection, transaction
-from django.db.models import F, Max
+from django.db.models import F, Max, QuerySet
 from django.utils import timezone
 
 from brokers.domain.errors import ClusterError, RequestRejected, TemporarilyUnavailable
@@ -26,6 +27,7 @@ logger = logging.getLogger(__name__)
 
 GENERATION_FILE: Final = "database-generation"
 """The file in ``MQ_HOME`` with the last generation and the last operation ID that this console has seen."""
+MAX_LEGACY_IDLE_TIME: Final = timedelta(minutes=10)
 SKIPPED_OPERATION_IDS: Final = 100_000
 """The IDs that a restore skips, because other consoles may have used them."""
 
@@ -63,7 +65,12 @@ def check_database(restored_from: str = "") -> None:
     ``restored_from`` names the backup that the caller has just restored.
     """
     location = _read_location()
-    row = DatabaseIdentity.objects.select_for_update().get_or_create(pk=1, defaults={"location": location})[0]
+    row, is_new = DatabaseIdentity.objects.select_for_update().get_or_create(
+        pk=1, defaults={"location": location}
+    )
+    if is_new:  # Earlier releases store no identity, so their dump cannot be distinguished from an upgrade.
+        idle = Operation.objects.filter(changed__lt=timezone.now() - MAX_LEGACY_IDLE_TIME)
+        _stop_operations(idle.filter(kind__in=guard.LEGACY_DELETIONS))
     seen_generation, seen_id = _read_generation_file()
     last_id = max(seen_id, Operation.objects.aggregate(last=Max("pk", default=0))["last"])
     if restored_from or row.location != location or row.generation < seen_generation:
@@ -71,7 +78,7 @@ def check_database(restored_from: str = "") -> None:
         action_performed.send(DatabaseIdentity, kind="console.recovered", subject=restored_from or "database")
         last_id += SKIPPED_OPERATION_IDS
         _set_last_operation_id(last_id)
-        _stop_operations()
+        _stop_operations(Operation.objects.all())
         # The retention limits may have been raised since, so only an operator deletes these backups.
         Backup.objects.update(scheduled=False)
     # The time also exceeds the generations that other consoles have seen, so they do not handle the restore again.
@@ -118,9 +125,9 @@ def _set_last_operation_id(last_id: int) -> None:
             cursor.execute("SELECT setval(pg_get_serial_sequence('brokers_operation', 'id'), %s)", [last_id])
 
 
-def _stop_operations() -> None:
+def _stop_operations(operations: QuerySet[Operation]) -> None:
     """Fail inline and destructive operations, whose plans could now match newer messages. Pause the others."""
-    queryset = Operation.objects.filter(state__in=Operation.OPEN_STATES)
+    queryset = operations.filter(state__in=Operation.OPEN_STATES)
     for operation in queryset.filter(kind__in=list(OPERATION_TYPES)):
         kind = OPERATION_TYPES[operation.kind]
         if isinstance(kind, BackgroundOperation):

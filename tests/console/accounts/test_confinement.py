@@ -30,7 +30,7 @@ OWN, OTHER = ("/", "own"), ("/", "other")
 
 @pytest.fixture
 def adapter(row: Cluster, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    adapter = Mock()
+    adapter = Mock(uid=lambda: "cluster-id")
     monkeypatch.setattr(Cluster, "adapter", lambda self: adapter)
     return adapter
 

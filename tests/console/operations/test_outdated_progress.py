@@ -84,6 +84,7 @@ def test_a_copy_is_recognized_without_the_generation_file(row: Cluster, fake: Fa
 
 
 def test_a_deletion_continues_after_a_long_pause(purge: Operation) -> None:
+    identity.check_database()
     Operation.objects.update(state=State.PAUSED, changed=timezone.now() - timedelta(days=1))
     resume(purge)
     assert run_until_finished(purge).state == State.DONE
@@ -142,3 +143,12 @@ def test_a_restore_fails_deletions_and_interrupts_other_operations(row: Cluster,
         (State.RUNNING, "cancel", 1),
         (State.PAUSED, "", 1),
     ]
+
+
+def test_an_idle_deletion_in_the_dump_of_an_earlier_release_fails(
+    purge: Operation, fake: FakeCluster
+) -> None:
+    DatabaseIdentity.objects.all().delete()
+    Operation.objects.update(changed=timezone.now() - timedelta(hours=1))
+    assert run_until_finished(purge).state == State.FAILED
+    assert not fake.topology().purged

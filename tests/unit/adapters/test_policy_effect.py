@@ -47,6 +47,7 @@ def lost(
         ({"max-length": 1000, "overflow": "reject-publish"}, {"max-length": 1000}, {"max-length": 4500}),
         ({"dead-letter-exchange": "dead"}, {"consumer-timeout": 60_000}, {"dead-letter-exchange": 5500}),
         ({"message-ttl": 9000}, {"message-ttl": 9000, "delivery-paused": True}, {"delivery-paused": None}),
+        ({"message-ttl": 9000}, {"delivery-paused": True}, {"delivery-paused": None}),
         ({}, {"max-length": 10_000, "max-length-bytes": 2_000_000, "message-ttl": 600_000}, {}),
         ({}, {"max-length": 1000, "overflow": "reject-publish"}, {}),
         ({}, {"dead-letter-exchange": "dead", "delivery-paused": True}, {}),
@@ -66,6 +67,13 @@ def test_only_an_exact_count_shows_that_a_limit_is_harmless(key: str) -> None:
     assert lost(replace(empty, exact_counts="all"), {key: 0})
     assert lost(empty, {key: 10})
     assert lost(empty.without_counts(), {key: 10})
+
+
+def test_removing_the_dead_letter_exchange_of_an_empty_queue_is_a_risk() -> None:
+    old = PolicyRow("old", ".*", vhost="/", definition={"dead-letter-exchange": "work", "message-ttl": 9000})
+    assert lost(Queue("/", "orders", exact_counts="all"), {"message-ttl": 9000}, old) == {
+        "dead-letter-exchange": None
+    }
 
 
 def test_any_new_ttl_endangers_the_backlog_during_an_upgrade() -> None:

@@ -130,10 +130,12 @@ def _visible(request: Request, kind: api.ClientKind, vhost: str | None) -> list[
 
 def _find_connection(request: Request, name: str, tag: Tag) -> Row:
     """Return a connection of the requesting user, or of any user if the requesting user has ``tag``."""
-    for row in fetch_clients(request.cluster, api.ListClientDetails("connections", address=address_of(name))):
-        if connection_name(row) == name:
-            _require_user_or_tag(request, row["user"], tag)
-            return row
+    command = api.ListClientDetails("connections", address=address_of(name))
+    for needs_all_nodes in (False, True):  # Only a miss needs the answer of every node.
+        for row in fetch_clients(request.cluster, command, needs_all_nodes=needs_all_nodes):
+            if connection_name(row) == name:
+                _require_user_or_tag(request, row["user"], tag)
+                return row
     raise not_found()
 
 

@@ -70,7 +70,11 @@ def _client_totals(request: Request, traffic: list[Traffic], vhosts: Collection[
         kind: sum(clients[kind] for clients in counts) for kind in ("connections", "channels", "consumers")
     }
     if not request.user.has_tag("monitoring"):
-        own = fetch_clients(request.cluster, api.ListClientDetails("connections", user=request.user.name))
+        own = fetch_clients(
+            request.cluster,
+            api.ListClientDetails("connections", user=request.user.name),
+            needs_all_nodes=False,
+        )
         totals |= {"connections": len(own), "channels": sum(row["channels"] for row in own)}
     return totals
 

@@ -92,6 +92,12 @@ class DrainNode(BackgroundOperation[DrainNodeParameters]):
     ) -> Iterable[Effect]:
         return disconnection_effects(cluster.snapshot().queues, params.node) if params.clients else ()
 
+    def remaining_effects(
+        self, row: models.Cluster, cluster: Cluster, job: Job[DrainNodeParameters]
+    ) -> Iterable[Effect]:
+        """Return none once the drain has begun. A refusal could not stop it, and would leave the node drained."""
+        return () if job.cursor else self.side_effects(row, cluster, job.params)
+
     def steps(self, cluster: Cluster, job: Job[DrainNodeParameters]) -> Generator[Step, None, dict[str, Any]]:
         nodes, name, clients = cluster.node_control(), job.params.node, job.params.clients
         start = dict(job.cursor)
