@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from itertools import chain, groupby
 from typing import Final
 
-from django.db.models import Count, OuterRef, Q, QuerySet, Subquery
+from django.db.models import BooleanField, Count, ExpressionWrapper, OuterRef, Q, QuerySet, Subquery
 from django.urls import reverse
 from django.utils.timezone import localtime
 from django.utils.translation import get_language
@@ -213,10 +213,10 @@ class IncidentReport:
         self._counts["events"] = _count_by_queue(events.filter(severity=Event.Severity.WARNING))
         if cluster.can_view_all(VIEW_EVENTS):
             events = events.root_causes()
-        ranked = events.annotate(is_minor=Q(severity=Event.Severity.INFO) & Q(node=""))
+        is_minor = ExpressionWrapper(Q(severity=Event.Severity.INFO, node=""), BooleanField())
         rows = [
             (format_time(event.started), _label(event.severity), str(event.text))
-            for event in sorted(ranked.order_by("is_minor", "started")[:MAX_ROWS], key=time_of)
+            for event in sorted(events.order_by(is_minor, "started")[:MAX_ROWS], key=time_of)
         ]
         return self._table(_("Events"), (_("Time"), _("Severity"), _("Event")), rows, events.count())
 

@@ -111,7 +111,7 @@ def viewer(row: Cluster, login_as: Callable[[str], Client]) -> Client:
 def content(fake: FakeCluster, settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeContent:
     """Return the queue contents of ``fake``, and store backups in a temporary directory."""
     settings.MQ_BACKUPS = str(tmp_path / "backups")
-    fake_content = FakeContent()
+    fake_content = FakeContent(fake)
     monkeypatch.setattr(FakeCluster, "content", lambda self: fake_content)
     return fake_content
 

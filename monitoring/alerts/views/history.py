@@ -37,6 +37,7 @@ class AlertsHistoryPage(AlertsTab):
     def context(self, state: State) -> dict[str, Any]:
         alerts, pagination = paginate_queryset(history(self.cluster, self.params), self.params)
         rules = Rule.objects.filter(pk__in=Alert.objects.visible_in(self.cluster).values("rule"))
+        rules |= Rule.objects.visible_in(self.cluster)
         return {
             **pagination,
             "alerts": alerts,

@@ -166,7 +166,7 @@ def test_a_heartbeat_is_sent_only_while_rules_are_evaluated(start: datetime) -> 
     status = 200
 
     def get(url: SecretUrl) -> safe_http.Response:
-        sent.append(url)
+        sent.append(url.reveal())
         if not status:
             raise safe_http.RequestFailed("no answer")
         return safe_http.Response(status, {}, b"")

@@ -134,7 +134,7 @@ def test_unreadable_queue_shows_the_reason_and_offers_a_policy(
         "queue": "orders.dead",
         "name": "n",
         "pattern": "dead",
-        "definition": "delivery-limit: 9",
+        "definition": "delivery-limit: 1000",
     }
     assert confirm(operator, url.partition("?")[0], form_data)["Location"] == QUEUE_URL
 

@@ -19,6 +19,8 @@ from brokers.domain.definition_items import Item, Omission, items_of
 from brokers.domain.entries import MessageBlock
 from brokers.framework.operations import worker
 from brokers.models import Operation
+from tests.console.fakes.cluster import FakeCluster
+from tests.console.fakes.cluster import queue as create_queue
 
 MESSAGE = b"\0\x02\0\0\0\x0e" + b"\0\0" + b"\0\x3c" + bytes(12) + b"<script>"
 
@@ -26,7 +28,8 @@ MESSAGE = b"\0\x02\0\0\0\x0e" + b"\0\0" + b"\0\x3c" + bytes(12) + b"<script>"
 class FakeContent(Content):
     """Every queue holds ten messages, as does the delayed exchange if there is one."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster: FakeCluster | None = None) -> None:
+        self._cluster = cluster
         self.written: dict[SourceKey, int] = {}
         self.batch_positions: list[BatchPosition] = []
         self.imported: list[Definitions] = []
@@ -82,6 +85,8 @@ class FakeContent(Content):
     def write(self, queue: SourceKey, data: bytes, place: BatchPosition, mark: str | None) -> tuple[int, int]:
         self.written[queue] = self.written.get(queue, 0) + 10
         self.batch_positions.append(place)
+        if self._cluster is not None and len(queue) == 2 and queue not in self._cluster.queues:
+            self._cluster.put(create_queue(queue[1], queue[0], messages=10, ready=10))
         return 10, 0
 
 

@@ -112,7 +112,7 @@ def test_the_history_covers_only_a_backlog_within_the_retention(
     fake.queues.clear()
     fake.put(queue("covered", bytes=1000, oldest_age=60.0))
     fake.put(queue("old", oldest_age=2 * 86_400.0))
-    fake.put(queue("large", bytes=2 << 30))
+    fake.put(queue("large", messages=200, bytes=2 << 30))
     fake.put(queue("disabled", arguments={"x-retention-bytes": 0}))
     fake.put(queue("limited", policy="short", oldest_age=60.0))
     (history,) = collect_facts(row).copies
