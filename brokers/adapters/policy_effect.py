@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.policy_matching import PolicyMatcher
@@ -10,6 +10,9 @@ from brokers.adapters.queue_behavior import QueueBehavior, behavior_of, is_stric
 from brokers.domain.counts import UNKNOWN, ZERO, Count
 from brokers.domain.types import Queue
 from brokers.embedded.engine.core.queue.settings import Overflow
+
+Router = Callable[[str, str | None, str | None], Sequence[str]]
+"""Returns the queues that a virtual host's exchange can route to, with a routing key or with any key."""
 
 
 def matching_queues(matcher: PolicyMatcher, policy: PolicyRow, queues: Iterable[Queue]) -> list[Queue]:
@@ -22,6 +25,7 @@ def predict_losses(
     queue: Queue,
     before: Sequence[PolicyRow],
     after: Sequence[PolicyRow],
+    route: Router,
     *,
     has_fixed_ttl: bool = False,
 ) -> dict[str, Count]:
@@ -33,18 +37,25 @@ def predict_losses(
     new = strictest_behavior(
         [behavior_of(queue, option) for option in matcher.possible_definitions(queue, after)]
     )
-    losses = _compare_settings(queue, old, new, has_fixed_ttl)
+    losses = _compare_settings(queue, old, new, route, has_fixed_ttl)
     return {key: count for key, count in losses if key == "expires" or not count.is_zero}
 
 
-def can_lose_while_waiting(behavior: QueueBehavior) -> bool:
+def _drops_dead_letters(vhost: str, behavior: QueueBehavior, route: Router) -> bool:
+    settings = behavior.settings
+    return settings.dead_letter_exchange is None or not (
+        settings.keeps_unroutable or route(vhost, settings.dead_letter_exchange, settings.dead_letter_key)
+    )
+
+
+def can_lose_while_waiting(vhost: str, behavior: QueueBehavior, route: Router) -> bool:
     """Return whether a queue discards messages if its deliveries stop."""
     drops_head = behavior.is_bounded and behavior.settings.overflow is Overflow.DROP_HEAD
-    return (drops_head or behavior.ttl is not None) and behavior.settings.dead_letter_exchange is None
+    return (drops_head or behavior.ttl is not None) and _drops_dead_letters(vhost, behavior, route)
 
 
 def _compare_settings(
-    queue: Queue, before: QueueBehavior, after: QueueBehavior, has_fixed_ttl: bool
+    queue: Queue, before: QueueBehavior, after: QueueBehavior, route: Router, has_fixed_ttl: bool
 ) -> Iterator[tuple[str, Count]]:
     old, new, backlog = before.settings, after.settings, queue.message_count
     if backlog.is_known and not new.stream:  # RabbitMQ can confirm only the ready messages.
@@ -76,15 +87,18 @@ def _compare_settings(
     keeps_dead_letters = has_same_route and old.keeps_unroutable <= new.keeps_unroutable
     if old.dead_letter_exchange is not None and not keeps_dead_letters:
         yield "dead-letter-exchange", UNKNOWN if backlog.is_zero else backlog  # A retry queue is often empty.
-    if old.dead_letter_exchange is None and is_stricter(new.delivery_limit, old.delivery_limit):
+    if is_stricter(new.delivery_limit, old.delivery_limit) and _drops_dead_letters(queue.vhost, after, route):
         yield "delivery-limit", backlog
     if queue.type == "quorum" and (
         new.retention < old.retention or new.retention_bytes < old.retention_bytes
     ):
         yield "retention", UNKNOWN
-    keeps_old_ttl = has_fixed_ttl and before.ttl is not None and not backlog.is_zero
-    if (can_lose_while_waiting(after) or (keeps_old_ttl and new.dead_letter_exchange is None)) and (
-        new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
+    is_slower = new.gate.is_paused > old.gate.is_paused or is_stricter(new.gate.rate, old.gate.rate)
+    keeps_old_ttl = before.ttl is not None and not backlog.is_zero
+    if is_slower and (
+        _drops_dead_letters(queue.vhost, after, route)
+        if keeps_old_ttl
+        else can_lose_while_waiting(queue.vhost, after, route)
     ):
         yield "delivery-paused" if new.gate.is_paused else "delivery-rate", UNKNOWN
 

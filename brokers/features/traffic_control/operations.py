@@ -33,6 +33,7 @@ from brokers.framework.operations.cluster_checks import format_queue_names
 from brokers.framework.operations.filters import Filter
 from brokers.framework.operations.parameters import Internal, Name, QueueKeys
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
+from brokers.framework.operations.side_effects import create_router
 from brokers.text import plurals
 from brokers.text.formatting import duration, rate_limit
 from brokers.text.naming import queue_name
@@ -165,13 +166,30 @@ def _pause_lines(queues: Sequence[Queue], params: PauseParameters) -> Iterator[s
 
 def _pause_effects(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[Effect]:
     behaviors, text = cluster.topology().behaviors(queues), _("%s can drop messages while it is paused.")
+    route = create_router(cluster)
     for queue in queues:
         yield Effect("pause", "queue", *queue.key)
         behavior, duration_s = behaviors[queue.key], None if params.resume_rate else params.duration
-        if can_lose_while_waiting(behavior) and (
+        if can_lose_while_waiting(queue.vhost, behavior, route) and (
             behavior.is_bounded or _can_expire(queue, behavior.ttl, duration_s)
         ):
             yield side_effect("drop", "delivery-paused", text % queue_name(*queue.key), queue.key)
+
+
+def _rate_effects(cluster: Cluster, queues: Sequence[Queue], rate: float | None) -> Iterator[Effect]:
+    """Yield the loss of each backlog that would expire before it has been delivered at ``rate`` per second."""
+    if rate is None:
+        return
+    behaviors, route = cluster.topology().behaviors(queues), create_router(cluster)
+    for queue in queues:
+        behavior, ready = behaviors[queue.key], queue.ready_count.value
+        duration_s = None if ready is None else int(ready / rate)
+        if _can_expire(queue, behavior.ttl, duration_s) and can_lose_while_waiting(
+            queue.vhost, behavior, route
+        ):
+            text = _("With this %(key)s, messages in %(queues)s can be dropped or dead-lettered.")
+            text %= {"key": "delivery-rate", "queues": queue_name(*queue.key)}
+            yield side_effect("drop", "delivery-rate", text, queue.key)
 
 
 def _pause_warnings(cluster: Cluster, queues: Sequence[Queue], params: PauseParameters) -> Iterator[str]:
@@ -229,7 +247,8 @@ class ResumeQueues(TrafficControlOperation[ResumeParameters]):
             plan_basis(queues),
             params.with_queues([queue.key for queue in queues]),
             filters=tuple(params.filters()),
-            effects=[Effect("resume", "queue", *queue.key) for queue in queues],
+            effects=[Effect("resume", "queue", *queue.key) for queue in queues]
+            + list(_rate_effects(cluster, queues, params.delivery_rate)),
         )
 
     def prepare_action(self, cluster: Cluster, params: ResumeParameters) -> Action:

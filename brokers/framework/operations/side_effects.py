@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from operator import attrgetter
 from typing import Final
 
@@ -14,7 +14,7 @@ from brokers.adapters.compat.rows import as_table
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import ParameterKey, PolicyRow
 from brokers.adapters.listing import ALL, all_rows
-from brokers.adapters.policy_effect import predict_losses
+from brokers.adapters.policy_effect import Router, predict_losses
 from brokers.adapters.republishing import MessageSummary
 from brokers.domain.counts import UNKNOWN
 from brokers.domain.definition_items import OPERATOR_POLICY, UPSTREAM_SET, Item, items_of
@@ -55,7 +55,7 @@ def policy_risks(
     key_of = attrgetter("vhost", "name", "operator")
     replaced = set(map(key_of, changed))
     after = [*(policy for policy in before if key_of(policy) not in replaced), *added]
-    predict = partial(predict_losses, matcher, before=before, after=after)
+    predict = partial(predict_losses, matcher, before=before, after=after, route=create_router(cluster))
     # Counting takes a request per queue, so it is done only where the count can matter.
     affected = [
         queue
@@ -116,6 +116,11 @@ def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: st
     sample = Sample(1, MessageSummary())
     sample = sample if key is None else sample.with_key(key)
     return [] if exchange is None else list(predict_routed_volumes(cluster, vhost, exchange, sample))
+
+
+def create_router(cluster: Cluster) -> Router:
+    """Return ``reachable_queues`` with a cache for one plan, because many queues share a dead-letter exchange."""
+    return cache(partial(reachable_queues, cluster))
 
 
 def displacement_risks(

@@ -123,6 +123,12 @@ def test_resume_compares_the_rate_limit_with_the_publish_rate(row: Cluster) -> N
     assert "will not shrink" in plan(row, "resume-queue", "held", delivery_rate=4).warnings[0]
 
 
+def test_resuming_too_slowly_for_the_ttl_is_a_risk(row: Cluster, fake: FakeCluster) -> None:
+    fake.put(queue("held", gate=PAUSED, ready=600, messages=600, arguments={"x-message-ttl": 600_000}))
+    assert not plan(row, "resume-queue", "held", delivery_rate=10).risks
+    assert plan(row, "resume-queue", "held", delivery_rate=0.5).refusal
+
+
 def test_resume_resets_the_breaker_and_skips_other_queues(fake: FakeCluster) -> None:
     call_command("operate", "resume-queue", "--pattern", "*")
     assert Operation.objects.get().params["queues"] == [["/", "held"], ["/", "tripped"]]

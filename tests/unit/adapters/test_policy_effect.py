@@ -26,11 +26,15 @@ ORDERS = Queue(
 )
 
 
+def route(vhost: str, exchange: str | None, key: str | None) -> list[str]:
+    return [] if exchange == "nowhere" else ["orders.dead"]
+
+
 def lost(
     queue: Queue, definition: Mapping[str, object], *before: PolicyRow, has_fixed_ttl: bool = True
 ) -> dict[str, int | None]:
     after = [*before, PolicyRow("new", "^orders$", vhost="/", priority=5, definition=definition)]
-    losses = predict_losses(PolicyMatcher(), queue, before, after, has_fixed_ttl=has_fixed_ttl)
+    losses = predict_losses(PolicyMatcher(), queue, before, after, route, has_fixed_ttl=has_fixed_ttl)
     return {key: count.value for key, count in losses.items()}
 
 
@@ -48,6 +52,12 @@ def lost(
         ({"dead-letter-exchange": "dead"}, {"consumer-timeout": 60_000}, {"dead-letter-exchange": 5500}),
         ({"message-ttl": 9000}, {"message-ttl": 9000, "delivery-paused": True}, {"delivery-paused": None}),
         ({"message-ttl": 9000}, {"delivery-paused": True}, {"delivery-paused": None}),
+        (
+            {"dead-letter-exchange": "nowhere"},
+            {"dead-letter-exchange": "nowhere", "delivery-limit": 0},
+            {"delivery-limit": 5500},
+        ),
+        ({}, {"dead-letter-exchange": "dead", "delivery-limit": 3}, {}),
         ({}, {"max-length": 10_000, "max-length-bytes": 2_000_000, "message-ttl": 600_000}, {}),
         ({}, {"max-length": 1000, "overflow": "reject-publish"}, {}),
         ({}, {"dead-letter-exchange": "dead", "delivery-paused": True}, {}),
@@ -121,4 +131,4 @@ def test_prediction_follows_the_rules_of_the_broker(
         PolicyRow("b", pattern, vhost="/", priority=priority, definition={"max-length": 1000, **keys}),
     ]
     for matcher, dropped in ((PolicyMatcher(), embedded), (RabbitMQPolicyMatcher((4, 2)), rabbitmq)):
-        assert predict_losses(matcher, ORDERS, before, after).get("max-length", ZERO).value == dropped
+        assert predict_losses(matcher, ORDERS, before, after, route).get("max-length", ZERO).value == dropped

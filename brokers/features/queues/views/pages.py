@@ -247,7 +247,13 @@ class BaseQueuePage(Page):
 
     def is_affected_by(self, delta: Delta) -> bool:
         return (
-            delta.affects_all or delta.tick or self.key in delta.queues or self.key in delta.internal_queues
+            delta.affects_all
+            or delta.tick
+            or self.key in delta.queues
+            or self.key in delta.internal_queues
+            or (
+                bool(delta.nodes) and self.key not in self.state.queues
+            )  # Only a quorum proves that it is missing.
         )
 
     def context(self, state: State) -> dict[str, Any]:
@@ -280,6 +286,7 @@ class BaseQueuePage(Page):
                 context["queue"],
                 context["has_data_loss"],
                 context["state"].connection_error is None,
+                context["missing"],
             ),
         )
         yield Part("nodes/_restrictions.html", depends_on=context["restrictions"])
