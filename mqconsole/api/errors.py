@@ -13,7 +13,7 @@ from ninja.errors import HttpError, ValidationError
 from ninja.parser import Parser
 from pydantic import Field
 
-from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound
+from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, TemporarilyUnavailable
 from brokers.framework.permissions.authorization import AccessDenied
 from mqconsole.accounts.throttle import MINUTE_S
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, ResponseSchema
@@ -93,7 +93,7 @@ def _as_api_error(request: HttpRequest, exception: object) -> ApiError:
                 "permission-denied",
                 "The token's owner lacks the permission for this action or these queues.",
             )
-        case ClusterUnavailable():
+        case ClusterUnavailable() | TemporarilyUnavailable():
             return ApiError(503, "cluster-unavailable", str(exception))
         case ClusterError():
             return ApiError(409, "cluster-error", str(exception))

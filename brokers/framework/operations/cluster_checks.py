@@ -37,6 +37,12 @@ def leader_candidates(queue: Queue) -> list[Replica]:
     return sorted(followers, key=lambda replica: (replica.lag is None, replica.lag or 0, replica.node))
 
 
+def eligible_leaders(cluster: Cluster, queue: Queue) -> list[Replica]:
+    """Return the ``leader_candidates`` whose nodes are not drained."""
+    drained = {node.name for node in cluster.status().nodes if node.state == "draining"}
+    return [replica for replica in leader_candidates(queue) if replica.node not in drained]
+
+
 def transfer_refusal(queue: Queue) -> str:
     """Return the reason why leadership cannot be transferred, or ``""`` if it can."""
     if not queue.replicated:

@@ -32,7 +32,7 @@ from brokers.framework.operations.base import (
 from brokers.framework.operations.cluster_checks import (
     ELECTION_TIMEOUT_S,
     POLL_INTERVAL_S,
-    leader_candidates,
+    eligible_leaders,
     leadership_problem,
     transfer_refusal,
 )
@@ -71,10 +71,14 @@ class Failover(QueueOperation[FailoverParameters]):
     ) -> Plan[FailoverParameters]:
         queue = cluster.queue(params.vhost, params.name)
         basis = {"leader": queue.leader, "term": queue.term}
-        candidates = leader_candidates(queue)
+        candidates = eligible_leaders(cluster, queue)
         refuse_if(
             cluster.unsupported_capabilities_for(queue).get("transfer_leadership") or transfer_refusal(queue)
         )
+        if not candidates:
+            raise PreconditionFailed(
+                _("The other replicas are on drained nodes. Return a node to service first.")
+            )
         requested = params.target
         target = next((replica for replica in candidates if replica.node == requested), None)
         if requested and target is None:
@@ -210,6 +214,7 @@ class Rebalance(BackgroundOperation[Parameters]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
     def plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
+        cluster.snapshot()  # Raises without a majority, when no node leads and the distribution looks even.
         balance = cluster.node_control().balance()
         if balance.even:
             raise PreconditionFailed(_("Queue leaders are already balanced."))

@@ -218,7 +218,7 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
     if stops_replicas:
         yield _(
             "It will not lead any quorum queue until it is returned to service or restarted. "
-            "No messages will be lost."
+            "Replicated queues lose no messages."
         )
         yield _(
             "Its quorum queue replicas will stop and catch up afterward. Classic queues and streams stay "
@@ -227,7 +227,7 @@ def _drain_lines(snapshot: ClusterUpdate, name: str, clients: bool, stops_replic
     else:
         yield _(
             "It will not lead any queue until it is returned to service, even after a restart. "
-            "No messages will be lost."
+            "Replicated queues lose no messages."
         )
         yield _("Its replicas keep running as followers.")
     node = find_node(snapshot, name)

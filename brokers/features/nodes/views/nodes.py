@@ -199,7 +199,10 @@ class NodesPage(Page):
         yield Part("nodes/_largest_owners.html")
         yield Part("nodes/_fault_tolerance.html", depends_on=(node_counts, context["fault_tolerance"]))
         yield Part("nodes/_upgrade.html", depends_on=(context["versions"], self.feed_version))
-        yield Part("nodes/_leader_distribution.html", depends_on=context["leader_distribution"])
+        yield Part(
+            "nodes/_leader_distribution.html",
+            depends_on=(context["leader_distribution"], context["state"].has_quorum),
+        )
         if "repair_disk" not in self.cluster.adapter().unsupported_capabilities:
             yield Rows(
                 "nodes/_disk_scans.html",

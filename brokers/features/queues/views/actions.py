@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy
 from brokers.features.nodes.operations.disk_damage import SalvageQueue
 from brokers.features.nodes.operations.leadership import Failover
 from brokers.features.queues.operations import DeclareQueue, DeleteQueue, Purge, TransferLeaders
-from brokers.framework.operations.cluster_checks import leader_candidates
+from brokers.framework.operations.cluster_checks import eligible_leaders
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, parse_whole_number
 from brokers.framework.ui.queue_dialogs import (
     BulkQueueOperationView,
@@ -128,4 +128,4 @@ class FailoverView(QueueOperationView):
         adapter = self.cluster.adapter()
         queue = adapter.queue_status(self.names["vhost"], self.names["name"])
         can_choose = "transfer_leadership" not in adapter.unsupported_capabilities_for(queue)
-        return {"candidates": leader_candidates(queue) if can_choose else ()}
+        return {"candidates": eligible_leaders(adapter, queue) if can_choose else ()}
