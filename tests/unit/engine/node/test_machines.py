@@ -173,7 +173,7 @@ def test_join_with_an_invitation_cannot_displace_existing_nodes(tmp_path: Path) 
             ),
             me=me,
         ),
-        credentials=SimpleNamespace(tls=object()),
+        credentials=SimpleNamespace(tls=object(), join_secret=SimpleNamespace(current=None)),
         scheduler=scheduler,
         calls=SimpleNamespace(call_node=ask),
         metadata=Metadata(),
