@@ -11,7 +11,7 @@ from msgspec import structs
 
 from brokers.embedded.engine.core.metadata import events
 from brokers.embedded.engine.core.metadata.policies import effective_policy, merge_policies
-from brokers.embedded.engine.core.metadata.site import Site, is_replicated
+from brokers.embedded.engine.core.metadata.site import ROLLBACK_VHOST, Site, is_replicated
 from brokers.embedded.engine.core.metadata.topology import (
     CONSOLE_VHOST,
     DELAY_QUEUE,
@@ -173,6 +173,10 @@ class QueueLifecycle:
             settings = extension.adapt_settings(info, settings)
         if info.auto_delete or info.is_deleted:
             settings = replace(settings, is_auto_delete=True, is_deleted=info.is_deleted)
+        if (
+            info.vhost == ROLLBACK_VHOST
+        ):  # These are the last copies, and they still carry their original TTLs.
+            settings = replace(settings, expires_messages=False)
         self._queues.configure(info.group, settings, (names[0], names[1]))
 
     def close_crashed(self) -> None:
