@@ -28,7 +28,7 @@ class Example:
     removes: str = ""
     """A kind of item that must disappear from a healthy cluster. This shows that the inventory notices it."""
     is_harmless: bool = False
-    """Whether the ``operate`` scope must be enough."""
+    """True if a token with the ``operate`` scope must be able to start the operation."""
     refusal: str = ""
     """A part of the reason for which even a healthy cluster in this test refuses the request."""
 
