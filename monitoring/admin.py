@@ -5,7 +5,11 @@ Changes are made on the console's own pages, which audit, confirm and preview th
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.contrib import admin
+from django.db.models import Q, QuerySet
+from django.http import HttpRequest
 
 from brokers.admin import ReadOnly, ReadOnlyAdmin
 from monitoring.models import (
@@ -96,3 +100,7 @@ class NotificationAdmin(ReadOnlyAdmin):
     list_select_related = ("channel",)
     exclude = ("lease", "leased_until")
     inlines = (DeliveryInline,)
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        is_visible = Q(alert=None) | Q(alert__in=Alert.objects.visible_to(request.user))
+        return super().get_queryset(request).filter(is_visible)

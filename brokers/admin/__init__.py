@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 
 from brokers.admin import broker_users, masking_rules, message_schemas
 from brokers.features.clusters.forms import ClusterForm
+from brokers.framework.operations import visible_operations
+from brokers.framework.permissions.authorization import VIEW_OPERATIONS
 from brokers.models import Cluster, Event, Operation, ScopedQuerySet
 
 __all__ = ["ReadOnly", "ReadOnlyAdmin", "broker_users", "masking_rules", "message_schemas"]
@@ -65,6 +67,12 @@ class OperationAdmin(ReadOnlyAdmin):
     date_hierarchy = "created"
     list_select_related = ("cluster", "created_by")
     fields = (*list_display, "step", "error", "started", "finished")
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
+        is_visible = Q(pk__in=())
+        for cluster in Cluster.objects.accessible_to(request.user, VIEW_OPERATIONS):
+            is_visible |= Q(pk__in=visible_operations(cluster).values("pk"))
+        return super().get_queryset(request).filter(is_visible)
 
 
 @admin.register(Event)

@@ -64,7 +64,7 @@ _CELLS: Final[dict[str, Callable[[Queue], SafeString]]] = {
     "deliver": lambda queue: _rate(queue.deliver_rate),
     "ack": lambda queue: _rate(queue.ack_rate),
     "dead": lambda queue: _rate(queue.dead_letter_rate),
-    "consumers": lambda queue: _number(queue.consumers),
+    "consumers": lambda queue: _number(queue.consumer_count.value),
     "oldest": lambda queue: _numeric(
         duration(queue.oldest_age) if queue.messages else UNKNOWN, not queue.messages
     ),

@@ -13,6 +13,7 @@ from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links import shovel_messages
 from brokers.embedded.engine.core.links.definitions import KEEP_ROUTE
 from brokers.embedded.engine.core.links.uri import AmqpUri, redact_uris
+from brokers.embedded.engine.core.links.uri import list_uris as list_uris
 from brokers.text.translatable import gettext as _
 
 PREFETCH: Final = 500

@@ -15,9 +15,9 @@ from brokers.domain.errors import ClusterError, RequestRejected
 from brokers.domain.types import ClusterUpdate, Node, Queue, QueueKey
 from brokers.features.drills.probes import Probes
 from brokers.framework.operations.cluster_checks import (
+    eligible_leaders,
     find_node,
     find_queue,
-    leader_candidates,
     loses_majority,
     queues_led_by,
     transfer_refusal,
@@ -113,7 +113,7 @@ def node_refusal(cluster: Cluster, snapshot: ClusterUpdate, name: str, fault: st
     if fault == "kill-leader":
         return ""
     if fault == "transfer":
-        led = [queue for queue in queues_led_by(snapshot, name) if leader_candidates(queue)]
+        led = [queue for queue in queues_led_by(snapshot, name) if eligible_leaders(snapshot.nodes, queue)]
         if len(led) > MAX_LEADERSHIP_TRANSFERS:
             return _("%(node)s leads %(count)s queues, but a drill can transfer at most %(maximum)s.") % {
                 "node": name,

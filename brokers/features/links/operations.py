@@ -19,6 +19,7 @@ from brokers.adapters.interfaces.shovels import (
     Component,
     LinkKey,
     invalid_uri_reason,
+    list_uris,
     without_credentials,
 )
 from brokers.domain.counts import UNKNOWN, Count
@@ -147,12 +148,11 @@ def _restart_risks(cluster: Cluster, params: LinkParameters) -> Iterator[Effect]
 def _forwarding_effects(cluster: Cluster, value: Mapping[str, Any]) -> Iterator[Effect]:
     """Yield the effects of a running link. Only a destination in this cluster can be checked."""
     yield Effect("move", "message", name=value.get("src-queue"), count=UNKNOWN)
-    uris = value.get("dest-uri", [])
-    for uri in map(urlsplit, [uris] if isinstance(uris, str) else uris):
+    for uri in map(urlsplit, list_uris(value.get("dest-uri"))):
         vhost = unquote(uri.path[1:]) or "/"
-        if not uri.netloc and "dest-queue" in value:
+        if not uri.hostname and "dest-queue" in value:
             yield from displacement_risks(cluster, vhost, [value["dest-queue"]])
-        elif not uri.netloc and value.get("dest-exchange"):
+        elif not uri.hostname and value.get("dest-exchange"):
             yield from forwarding_risks(cluster, vhost, value["dest-exchange"])
 
 

@@ -16,7 +16,7 @@ from brokers.adapters.listing import Query
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
 from brokers.domain.errors import RequestRejected
-from brokers.domain.types import Queue, QueueKey, count_bytes, count_messages
+from brokers.domain.types import Node, Queue, QueueKey, count_bytes, count_messages
 from brokers.framework.operations.base import (
     READS_QUEUES,
     WRITES_CLUSTER,
@@ -39,8 +39,8 @@ from brokers.framework.operations.bulk import (
     with_current_counts,
 )
 from brokers.framework.operations.cluster_checks import (
+    eligible_leaders,
     format_queue_names,
-    leader_candidates,
     leadership_problem,
 )
 from brokers.framework.operations.parameters import JsonObject, Name, QueueParameters
@@ -412,7 +412,8 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
     ) -> Plan[TransferLeadershipParameters]:
         keys, target = queue_keys(params), params.target or None
         queues, missing = lookup_queues(cluster, keys)
-        moving = [queue for queue in queues if can_transfer(queue, target)]
+        nodes = cluster.status().nodes
+        moving = [queue for queue in queues if can_transfer(nodes, queue, target)]
         resolved = params.with_queues([queue.key for queue in moving] or keys).replace(target=target)
         basis = {**plan_basis(moving), "leaders": [queue.leader for queue in moving]}
         if not moving:
@@ -460,12 +461,12 @@ class TransferLeaders(BulkOperation[TransferLeadershipParameters]):
         return text % {"count": f"{result['done']:,}"}
 
 
-def can_transfer(queue: Queue, target: str | None) -> bool:
+def can_transfer(nodes: Iterable[Node], queue: Queue, target: str | None) -> bool:
     """Return whether a follower of ``queue`` (on node ``target``, if given) can become its leader."""
     if not queue.replicated or queue.leader is None:
         return False
-    nodes = [replica.node for replica in leader_candidates(queue)]
-    return target in nodes if target else bool(nodes)
+    names = [replica.node for replica in eligible_leaders(nodes, queue)]
+    return target in names if target else bool(names)
 
 
 def _describe_transfers(moving: list[Queue], target: str | None) -> str:

@@ -37,9 +37,9 @@ def leader_candidates(queue: Queue) -> list[Replica]:
     return sorted(followers, key=lambda replica: (replica.lag is None, replica.lag or 0, replica.node))
 
 
-def eligible_leaders(cluster: Cluster, queue: Queue) -> list[Replica]:
+def eligible_leaders(nodes: Iterable[Node], queue: Queue) -> list[Replica]:
     """Return the ``leader_candidates`` whose nodes are not drained."""
-    drained = {node.name for node in cluster.status().nodes if node.state == "draining"}
+    drained = {node.name for node in nodes if node.state == "draining"}
     return [replica for replica in leader_candidates(queue) if replica.node not in drained]
 
 

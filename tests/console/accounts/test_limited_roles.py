@@ -293,14 +293,16 @@ def test_no_page_shows_records_outside_the_scope_of_their_own_permission(
     """Another role opens all pages, including the Django admin, but grants no access to the records."""
     role = Group.objects.get(name="admin")
     role.permissions.remove(
-        *Permission.objects.filter(codename__in=("view_alert", "view_event", "view_rule"))
+        *Permission.objects.filter(codename__in=("view_alert", "view_event", "view_rule", "view_operation"))
     )
     limited_user.groups.add(role)
     Alert.objects.filter(queue=OTHER_QUEUE).update(text="canary")
     Event.objects.update(text="canary", severity="warning")
     Rule.objects.create(name="canary", slug="canary", subject_kind="queue", metric="depth")
+    row.operations.create(kind="purge", target="canary", params={"queues": [["other", OTHER_QUEUE]]})
     client.force_login(limited_user)
-    admin_urls = [f"/admin/{name}/" for name in ("brokers/event", "monitoring/alert", "monitoring/rule")]
+    names = ("brokers/event", "brokers/operation", "monitoring/alert", "monitoring/rule")
+    admin_urls = [f"/admin/{name}/" for name in names]
     assert all(client.get(url).status_code == 200 for url in admin_urls)
     urls = [url for url, _has_queue in all_urls(OTHER_QUEUE) if url.startswith("/clusters/")]
     assert [

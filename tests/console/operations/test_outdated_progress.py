@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.contrib.sessions.models import Session
 from django.db import connection
 from django.utils import timezone
 
@@ -81,6 +82,13 @@ def test_a_copy_is_recognized_without_the_generation_file(row: Cluster, fake: Fa
     assert "may already have run" in runner.run(operation).error
     assert not fake.topology().purged
     assert runner.run(confirm_purge(row)).state == State.DONE
+
+
+def test_a_restore_ends_all_sessions(restore: Callable[[], None]) -> None:
+    restore()
+    Session.objects.create(session_key="signed-out-since", expire_date=timezone.now() + timedelta(days=1))
+    identity.check_database()
+    assert not Session.objects.exists()
 
 
 def test_a_deletion_continues_after_a_long_pause(purge: Operation) -> None:

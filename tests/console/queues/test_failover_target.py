@@ -15,3 +15,5 @@ def test_a_failover_avoids_drained_nodes(row: Cluster, fake: FakeCluster) -> Non
     assert kind.plan(row, fake, params).params.target == "node3"
     fake.nodes[3] = replace(fake.nodes[3], state="draining")
     assert "drained nodes" in kind.plan(row, fake, params).refusal
+    bulk = OPERATION_TYPES["transfer-leadership"]
+    assert bulk.plan(row, fake, bulk.load({"queues": [["/", "work"]]})).refusal

@@ -186,6 +186,10 @@ class RotationApi(ManagementApi):
         if credential is not Credential.CONSOLE_PASSWORD:
             # The holder of an old credential could have created one, and would receive the new secret with it.
             self._machines.revoke_invitations()
+            # The standby's invitation is replicated, so one node revokes it for all.
+            site = self._metadata.state.site
+            if site.invitation_key and self._local.me.id == min(self._metadata.state.nodes):
+                await self._committer.commit(commands.change_site(site.version, {"invitation_key": ""}))
         for peer in self._peers.revoked_connections():
             peer.close()
         await self._control.close_revoked_connections()

@@ -71,7 +71,7 @@ class Failover(QueueOperation[FailoverParameters]):
     ) -> Plan[FailoverParameters]:
         queue = cluster.queue(params.vhost, params.name)
         basis = {"leader": queue.leader, "term": queue.term}
-        candidates = eligible_leaders(cluster, queue)
+        candidates = eligible_leaders(cluster.status().nodes, queue)
         refuse_if(
             cluster.unsupported_capabilities_for(queue).get("transfer_leadership") or transfer_refusal(queue)
         )

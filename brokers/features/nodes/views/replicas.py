@@ -20,7 +20,7 @@ from brokers.framework.live import placement
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table, paginate
-from brokers.framework.operations.cluster_checks import leader_candidates, replica_on
+from brokers.framework.operations.cluster_checks import eligible_leaders, replica_on
 from brokers.framework.permissions.authorization import OPERATE, VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import parse_filters
@@ -164,7 +164,7 @@ class ReplicaChoiceView(ClusterView):
             return
         args = (self.cluster.slug, queue.vhost, queue.name)
         failover, change = reverse("failover", args=args), reverse("replica-change", args=args)
-        for replica in leader_candidates(queue) if can_transfer_leadership else ():
+        for replica in eligible_leaders(nodes, queue) if can_transfer_leadership else ():
             text = _("Transfer leadership to %s") % replica.node
             yield ReplicaAction(text, f"{failover}?{urlencode({'target': replica.node})}", _("Leadership"))
         free_nodes = [

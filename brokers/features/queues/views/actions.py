@@ -128,4 +128,4 @@ class FailoverView(QueueOperationView):
         adapter = self.cluster.adapter()
         queue = adapter.queue_status(self.names["vhost"], self.names["name"])
         can_choose = "transfer_leadership" not in adapter.unsupported_capabilities_for(queue)
-        return {"candidates": eligible_leaders(adapter, queue) if can_choose else ()}
+        return {"candidates": eligible_leaders(adapter.status().nodes, queue) if can_choose else ()}

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 from brokers.adapters.rabbitmq.counts import QueueCounts
 from brokers.domain.counts import Count
 from brokers.domain.errors import ClusterUnavailable
+from brokers.domain.types import Queue
 from tests.unit.adapters.rabbitmq.stub_api import FakeManagementApi
 
 
@@ -17,6 +18,13 @@ def test_batch_opens_one_connection_per_vhost_and_closes_it() -> None:
     with counts.batch():
         assert {counts.ready((vhost, name)) for vhost in "ab" for name in "xyz"} == {Count.exact(7)}
     assert connect.call_count == client.close.call_count == 2
+
+
+def test_zero_is_exact_only_if_the_statistics_agree() -> None:
+    client = Mock(closed=False, count=Mock(return_value=(0, 0)), measure_round_trip=lambda: float("inf"))
+    counts = QueueCounts(FakeManagementApi({}).management, Mock(return_value=client))
+    assert counts.refresh(Queue("/", "q", leader="a")).ready_count.is_zero
+    assert not counts.refresh(Queue("/", "q", leader="a", messages=5, ready=5)).ready_count.is_zero
 
 
 def test_unreachable_amqp_port_is_tried_once() -> None:
