@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
@@ -10,6 +9,8 @@ from typing import Literal, Self
 from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.health import Health
 from brokers.embedded.engine.control import rows
+from brokers.embedded.engine.control.frameworks import DEAD_LETTER_NAME, FRAMEWORKS, is_helper_name
+from brokers.embedded.engine.control.frameworks import error_queue_stem as error_queue_stem
 from brokers.embedded.engine.control.gate_rows import DeliveryGate as DeliveryGate
 from brokers.embedded.engine.control.rows import DiscardReason as DiscardReason
 from brokers.embedded.engine.control.rows import LeaderChange as LeaderChange
@@ -66,9 +67,6 @@ Fault = Literal["kill", "pause", "resume"]
 
 MAX_INSPECTED_MESSAGES = 20
 """A queue still counts as unconsumed after users have fetched and requeued up to this many messages."""
-_PARKING_LOT_NAME = re.compile(
-    r"dead.?letter|dlq|dlx|parking.?lot|(?<![a-z])(dead|parked)(?![a-z])", re.IGNORECASE
-)
 
 QueueKey = tuple[str, str]
 """A queue's vhost and name."""
@@ -145,18 +143,57 @@ class Queue(rows.Queue):
     @property
     def is_delay_queue(self) -> bool:
         """True if messages only wait here until they expire into another queue."""
-        has_ttl = self.message_ttl is not None or bool(self.counts.get("expired"))
+        has_ttl = (self.message_ttl, self.evidence.expired_s) != (None, None) or bool(
+            self.counts.get("expired")
+        )
         return has_ttl and self.dead_letter_exchange is not None and not self.was_consumed
 
     @property
     def is_parking_lot(self) -> bool:
         """True if the queue's name shows that it stores failed messages, which applications may republish to it."""
-        return not self.consumers and _PARKING_LOT_NAME.search(self.name) is not None
+        if self.consumers or error_queue_stem(self.name) is None or not self.expects_consumers:
+            return False
+        # A name such as "payment.failed" can also belong to a work queue.
+        return not self.was_consumed or bool(self.evidence.origins or DEAD_LETTER_NAME.search(self.name))
+
+    @property
+    def failure_origins(self) -> dict[str, float]:
+        """The share of the arrivals that has failed elsewhere, by source queue, or "" if that is unknown."""
+        if self.is_delay_queue:
+            return {}
+        origins, is_named = self.evidence.origins, error_queue_stem(self.name) is not None
+        # A redriven message keeps the record of its failure, so one without an origin may be back in its queue.
+        shares = {
+            name: count / self.evidence.arrivals
+            for name, count in origins.items()
+            if name or is_named or not self.was_consumed
+        }
+        if self.is_parking_lot or (is_named and DEAD_LETTER_NAME.search(self.name)):
+            shares[""] = 1 - sum(share for name, share in shares.items() if name)
+        return shares
+
+    @property
+    def is_helper(self) -> bool:
+        """True if a framework uses the queue for control, events, replies or delays."""
+        return is_helper_name(self.name)
+
+    @property
+    def lag(self) -> float | None:
+        """The seconds for which the most overdue message has been due. None if unknown, or if none is ever due."""
+        if not self.led or self.messages is None or not self.expects_consumers or self.is_parking_lot:
+            return None
+        if not self.messages:
+            return 0.0
+        if self.is_delay_queue:
+            return None if self.oldest_age is None else self.evidence.expired_s or 0.0
+        return self.oldest_age if self.evidence.overdue_s is None else self.evidence.overdue_s
 
     @property
     def losses(self) -> dict[DiscardReason, int]:
         """The ``discarded`` counts that the queue's settings do not show to be intentional, largest first."""
+        framework = FRAMEWORKS.get(self.evidence.framework)
         is_intended = {
+            "rejected": framework is not None and framework.rejects_after_copy,
             "maxlen": self.max_length in (0, 1),  # The queue holds only the latest value.
             "expired": self.exclusive or self.auto_delete or bool(self.mqtt_role),  # Such as Celery's events.
         }

@@ -239,6 +239,21 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }}) is dead-lettering {{ $value | humanize }} messages per second."
           runbook_url: https://mq.example.org/runbooks/dead-letters-arriving/
+      - alert: MqconsoleMessagesFailing
+        # Prometheus does not know the source queue, so it compares with the deliveries of the virtual host.
+        expr: >-
+          sum by (cluster, vhost, queue) (
+          increase(mqconsole_queue_messages_published_total[3m]) * mqconsole_queue_failed_arrival_ratio) >= 3
+          > on (cluster, vhost) group_left
+          0.05 * sum by (cluster, vhost) (increase(mqconsole_queue_messages_delivered_total[3m]))
+        for: 20s
+        keep_firing_for: 2m
+        labels:
+          severity: warning
+          rule: messages-failing
+        annotations:
+          summary: "Failed messages are arriving in queue {{ $labels.queue }} (vhost {{ $labels.vhost }}, cluster {{ $labels.cluster }})."
+          runbook_url: https://mq.example.org/runbooks/messages-failing/
       - alert: MqconsoleRedeliveryStorm
         expr: |
           sum by (cluster, vhost, queue) (rate(mqconsole_queue_messages_redelivered_total[1m]))

@@ -11,6 +11,7 @@ from monitoring.models import Rule
 DEFINITION_FIELDS = (
     "kind", "subject_kind", "scope", "excluded", "metric", "comparison", "threshold", "clear_threshold", "limit",
     "window", "only_metric", "only_comparison", "only_threshold", "duration", "keep_firing", "severity", "labels",
+    "diagnosis_filter",
 )  # fmt: skip
 """The fields that define the behavior of a rule."""
 

@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Final
 
 from brokers.models import Cluster
-from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, Values
 from monitoring.diagnosis.causes import Diagnosis
 from monitoring.diagnosis.report import Report
@@ -23,8 +22,6 @@ from monitoring.models import Alert, Rule
 DIAGNOSIS_INTERVAL_S: Final = 15.0
 MAX_DIAGNOSES: Final = 20
 """Maximum new symptoms, and maximum open alerts, that one evaluation of a cluster diagnoses."""
-FALLBACK_RULES: Final = ("queue-growing", "queue-without-consumers", "oldest-message-too-old")
-"""The rules with a longer delay, which fire even if the diagnosis is inconclusive."""
 MAX_SYMPTOM_AGE_S: Final = 600.0
 """Symptoms that are older than this are all diagnosed equally often."""
 _UNREADABLE: Final = Diagnosis("unknown", at=0.0)
@@ -93,16 +90,14 @@ def judge(
 
 
 def _decide(rule: Rule, diagnosis: Diagnosis | None, is_firing: bool) -> bool | None:
-    """Return whether the symptom found by ``rule`` raises an alert. A user-defined threshold always does."""
+    """Return whether the symptom found by ``rule`` raises an alert."""
     is_fault = diagnosis.is_fault if diagnosis else None
-    if rule.metric == "backlog":
-        return None if is_fault is None and is_firing else bool(is_fault)
-    default = BUILTIN_RULES.get(rule.slug) if rule.builtin else None
-    is_dismissible = rule.slug in (*FALLBACK_RULES, "dead-letters-arriving")
-    if not is_dismissible or default is None or rule.threshold != default.rule.threshold:
+    if not rule.diagnosis_filter:
         return True
+    if rule.diagnosis_filter == Rule.DiagnosisFilter.FAULT:
+        return None if is_fault is None and is_firing else bool(is_fault)
     if diagnosis is None:
         return False  # The queue waits for its turn. A diagnosis that fails has the cause "unknown" instead.
-    if rule.slug in FALLBACK_RULES:
+    if rule.diagnosis_filter == Rule.DiagnosisFilter.UNLESS_HEALTHY:
         return is_fault is not False
     return not diagnosis.is_retried or diagnosis.cause == "retry_loop"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, cast
@@ -28,7 +28,7 @@ from monitoring.alerts.rules.states import (
     is_tolerated,
     relapse,
 )
-from monitoring.diagnosis.causes import Diagnosis
+from monitoring.diagnosis.causes import STUCK_CAUSES, Diagnosis
 from monitoring.diagnosis.report import Report
 from monitoring.models import Alert, AlertChange, MaintenanceWindow, Notification, Rule, Silence
 from monitoring.models.alerts import Severity, Suppression
@@ -216,8 +216,9 @@ class AlertWriter:
             and not alert.flapping
             and alert.rule.metric in ("backlog", "discarded")
         ):
-            reports = Notification.objects.filter(alert=alert, payload__alert__diagnosis__cause=cause)
-            is_new = cause in ("no_consumers", "stuck_consumer", "idle_consumers") and not reports.exists()
+            alike = STUCK_CAUSES if cause in STUCK_CAUSES else [cause]
+            reports = Notification.objects.filter(alert=alert, payload__alert__diagnosis__cause__in=alike)
+            is_new = cause in ("no_consumers", *STUCK_CAUSES) and not reports.exists()
             self._set(alert, relapsed=self._now if is_new else None)
 
     def _refire(self, alert: Alert) -> None:
@@ -281,7 +282,7 @@ class AlertWriter:
         """
         alerts = [*self._open_alerts.values(), *self._recently_resolved]
         now = self._now.timestamp()
-        cause_keys = find_causes([to_group_member(*entry) for entry in enumerate(alerts)], now)
+        cause_keys = find_causes(to_group_members(alerts), now)
         for key, alert in enumerate(alerts):
             if alert.resolved or alert.clear_since:
                 continue
@@ -397,7 +398,14 @@ class AlertWriter:
         yield from groups.values()
 
 
-def to_group_member(key: int, alert: Alert) -> GroupMember:
+def to_group_members(alerts: Sequence[Alert]) -> list[GroupMember]:
+    """Return the input of ``find_causes``. The key of an alert is its index."""
+    keys = {alert.pk: key for key, alert in enumerate(alerts) if alert.pk}
+    return [_to_group_member(key, alert, keys.get(alert.cause_id or 0)) for key, alert in enumerate(alerts)]
+
+
+def _to_group_member(key: int, alert: Alert, cause_key: int | None) -> GroupMember:
+    report = Report.from_json(alert.diagnosis)
     return GroupMember(
         key,
         alert.subject_kind,
@@ -409,6 +417,11 @@ def to_group_member(key: int, alert: Alert) -> GroupMember:
         fired=_to_timestamp(alert.refired or alert.fired),
         cleared=_to_timestamp(alert.clear_since or alert.resolved),
         is_flapping=alert.flapping,
+        vhost=alert.vhost,
+        queue=alert.queue,
+        diagnosis=report.diagnosis if report else None,
+        is_silenced=alert.silenced,
+        cause_key=cause_key,
     )
 
 

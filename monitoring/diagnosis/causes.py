@@ -14,9 +14,12 @@ from brokers.text.naming import escape_for_storage
 from monitoring.timeseries.live import (
     MAX_WAIT_S,
     MIN_BACKLOG_S,
+    MIN_ERROR_QUEUE_SHARE,
     MIN_LOOP_SHARE,
+    Failures,
     consume_rate_of,
     has_backlog,
+    is_retrying,
     limit_ratio_of,
     queue_values,
 )
@@ -25,8 +28,14 @@ Cause = Literal[
     "none", "unknown", "draining", "paused", "breaker_open", "rate_limit", "no_consumers", "redelivery_loop",
     "blocked_group", "stuck_consumer", "publish_rise", "low_prefetch", "too_few_consumers", "idle_consumers",
     "retry_loop", "discarding", "delayed", "parked", "polled", "dead_letters_held",
+    "scheduled", "failing", "failures_arriving", "retrying", "stuck_message", "starved", "high_prefetch",
+    "scheduled_prefetch", "expiry_blocked",
     "awaiting_standby", "awaiting_metadata", "awaiting_log", "awaiting_consumers",
 ]  # fmt: skip
+HEALTHY_CAUSES: Final = ("none", "draining", "delayed", "parked", "scheduled")
+FAILURE_CAUSES: Final = ("failing", "retrying", "retry_loop", "redelivery_loop")
+"""The causes in which consumers attempt to process messages, and fail."""
+STUCK_CAUSES: Final = ("stuck_consumer", "stuck_message", "idle_consumers", "scheduled_prefetch")
 
 RECENT_S: Final = 60
 MIN_GROWTH: Final = 5
@@ -38,6 +47,7 @@ MAX_DRAINING_S: Final = 120.0
 """A backlog that will be gone within this time needs no action."""
 STUCK_FACTOR: Final = 10
 """A slow consumer counts as stuck if it needs this many times as long per message as the others."""
+MAX_APPLICATIONS: Final = 4
 RISE_FACTOR: Final = 1.5
 NEAR_LIMIT_RATIO: Final = 0.8
 MAX_LOW_PREFETCH: Final = 2
@@ -69,6 +79,7 @@ class History:
     deliver_rate: float = 0.0
     earlier_publish_rate: float | None = None
     usual_processing_s: float = 0.0
+    max_processing_s: float = 0.0
     had_consumers: bool = False
     is_polled: bool = False
     """True if clients take messages without staying subscribed."""
@@ -80,6 +91,8 @@ class History:
     is_retried: bool = False
     """True if the queue's dead letters go to a delay queue."""
     dead_letter_queues: tuple[str, ...] = ()
+    failures: Failures | None = None
+    """The failures of this queue's messages, or those that it receives as an error queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +124,13 @@ class Diagnosis:
     estimated_extra_consumers: int | None = None
     estimated_drain_s: float | None = None
     estimated_full_s: float | None = None
+    lag_s: float | None = None
+    error_queue_share: float | None = None
+    retry_share: float | None = None
+    max_retries: int | None = None
+    applications: tuple[str, ...] = ()
+    """The current consumers, or else the last ones. A name is empty if the broker has not recorded it."""
+    consumers_left_at: float | None = None
 
 
 def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: History, at: float) -> Diagnosis:
@@ -133,17 +153,25 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         # A consumer that is not listed may be the stuck one.
         is_listed = bool(active) and len(consumers or ()) >= queue.consumer_count.known_part
         cause = _find_shortage(queue, active, history.earlier_publish_rate) if is_listed else "unknown"
-    if cause in ("none", "unknown", "draining", "delayed", "parked"):
-        cause = "dead_letters_held" if queue.holds_unroutable else "discarding" if queue.discarded else cause
+    # A rejection that is not a loss has discarded only the original of a framework's copy.
+    discard_reason = next(iter(queue.losses or sorted(queue.discarded.keys() - {"rejected"})), None)
+    if cause in (*HEALTHY_CAUSES, "unknown"):
+        cause = "dead_letters_held" if queue.holds_unroutable else "discarding" if discard_reason else cause
+    evidence, failures = queue.evidence, history.failures
+    if cause == "stuck_message":
+        stuck = [replace(item, oldest_age=evidence.overtaken_s) for item in active if _is_holder(queue, item)]
+    labels = sorted({consumer.label for consumer in stuck or active})[:MAX_APPLICATIONS]
+    applications = labels or evidence.applications or [""] * history.had_consumers
+    error_queues = failures.error_queues if failures else ()
     diagnosis = Diagnosis(
         cause,
         at,
         is_fault=_needs_operator(cause, queue, active, history),
         is_retried=history.is_retried,
-        discard_reason=next(iter(queue.losses or queue.discarded), None),
+        discard_reason=discard_reason,
         # The expiry in a delay queue is intended, however frequent it is.
         dead_letter_reason="maxlen" if queue.is_delay_queue and queue.drop_rate else queue.dead_letter_reason,
-        dead_letter_queues=history.dead_letter_queues,
+        dead_letter_queues=tuple(map(escape_for_storage, error_queues)) or history.dead_letter_queues,
         ready=queue.ready,
         consumers=queue.consumers,
         publish_rate=inflow,
@@ -154,10 +182,23 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         prefetch=max((consumer.prefetch for consumer in active), default=0) or None,
         stuck_consumer=_describe_stuck(stuck[0]) if stuck else None,
         stuck_count=len(stuck) or None,
-        is_single_active=queue.arguments.get("x-single-active-consumer") is True,
+        is_single_active=queue.arguments.get("x-single-active-consumer") is True
+        or any(consumer.exclusive for consumer in active),
+        lag_s=queue.lag or None,
+        error_queue_share=failures.share if failures else None,
+        retry_share=evidence.retried / evidence.arrivals if evidence.retried else None,
+        max_retries=evidence.max_retries or None,
+        applications=tuple(map(escape_for_storage, applications)),
+        consumers_left_at=evidence.consumers_left_at,
     )
     # Expiry also removes messages, at a rate that the current one does not predict.
-    if cause == "none" or inflow is None or outflow is None or inflow == outflow or queue.expire_rate:
+    if (
+        cause in ("none", "scheduled")
+        or inflow is None
+        or outflow is None
+        or inflow == outflow
+        or queue.expire_rate
+    ):
         return diagnosis
     if 0 < outflow < MIN_STEADY_RATE:
         return diagnosis
@@ -177,10 +218,16 @@ def _needs_operator(cause: Cause, queue: Queue, active: Sequence[Consumer], hist
     """Return whether ``cause`` needs an operator if it lasts, or None if the evidence does not decide that."""
     if queue.losses or queue.holds_unroutable:
         return True
-    if cause in ("stuck_consumer", "idle_consumers", "redelivery_loop", "retry_loop"):
+    if cause in (*STUCK_CAUSES, *FAILURE_CAUSES, "expiry_blocked", "high_prefetch"):
         return True
-    if cause in ("none", "draining", "delayed", "parked") or history.is_batch or queue.discarded:
+    if cause == "failures_arriving":
+        return history.failures is None  # Otherwise, it is the fault of the queue that they come from.
+    if cause in HEALTHY_CAUSES or history.is_batch or queue.discarded.keys() - {"rejected"}:
         return False
+    if cause == "starved":
+        return history.growth >= 0
+    if queue.is_helper and queue.auto_delete and history.growth < MIN_GROWTH:
+        return False  # Such as a reply that came too late.
     if cause == "no_consumers":
         # A few messages in a queue that has never been in use can wait for the slower rules.
         return history.had_consumers or history.growth > 0 or None
@@ -201,14 +248,16 @@ def _find_blocking_cause(
     """Return a cause that more consumers would not fix, "none" if there is no backlog, or else None."""
     if history.is_retried and history.is_rejecting_all:
         return "retry_loop"
+    failure = _find_failure(queue, history)
     if not queue.messages or not queue.expects_consumers:
-        return "none"
+        return failure or "none"
     if queue.is_paused or queue.is_breaker_open:
         return "paused" if queue.is_paused else "breaker_open"
     if history.is_crash_loop or _has_redelivery_loop(queue, active):
         return "redelivery_loop"
     if queue.consumers == 0 and has_backlog(queue):
-        return _explain_missing_consumers(queue, history)
+        cause = _explain_missing_consumers(queue, history)
+        return cause if cause == "no_consumers" and failure != "failures_arriving" else failure or cause
     if queue.ready and has_backlog(queue):
         limit = queue.delivery_rate_limit
         if limit is not None and (queue.deliver_rate or 0.0) >= NEAR_LIMIT_RATIO * limit:
@@ -224,15 +273,57 @@ def _find_blocking_cause(
             return "idle_consumers"
     if has_stuck:
         return "stuck_consumer"
+    if found := failure or _examine_oldest(queue, active, history):
+        return found
     return None if has_backlog(queue) else "none"
+
+
+def _find_failure(queue: Queue, history: History) -> Cause | None:
+    if history.failures is not None and history.failures.share > MIN_ERROR_QUEUE_SHARE:
+        return "failures_arriving" if queue.name in history.failures.error_queues else "failing"
+    return "retrying" if is_retrying(queue) else None
+
+
+def _examine_oldest(queue: Queue, active: Sequence[Consumer], history: History) -> Cause | None:
+    """Return the cause that the sample of the oldest messages shows, if any."""
+    evidence = queue.evidence
+    if evidence.overdue_s == 0:
+        return "scheduled"
+    if evidence.holds_only_scheduled and queue.ready and has_backlog(queue) and not history.deliver_rate:
+        return "scheduled_prefetch"
+    if evidence.holder is None:
+        is_passed_over = evidence.overtaken_s >= STUCK_AFTER_S and history.deliver_rate and queue.ready
+        return "starved" if is_passed_over and not queue.group_header else None
+    holder = next((consumer for consumer in active if _is_holder(queue, consumer)), None)
+    if holder is None or holder.processing_time is None:
+        return None
+    # A holder that has stopped is judged by ``_find_stuck``. This one acknowledges later messages.
+    usual_s = max(history.max_processing_s, holder.processing_time.p99, holder.oldest_age or 0.0)
+    if evidence.overtaken_s >= max(STUCK_AFTER_S, 2 * usual_s):
+        return "stuck_message"
+    fewest = min(consumer.outstanding or 1 for consumer in active)
+    is_hoarding = not queue.ready and (holder.outstanding or 0) > STUCK_FACTOR * fewest
+    return "high_prefetch" if is_hoarding and holder.processing_time.p50 >= MIN_FAULT_WAIT_S else None
+
+
+def _is_holder(queue: Queue, consumer: Consumer) -> bool:
+    """Return whether ``consumer`` holds the most overdue message."""
+    return queue.evidence.holder == (consumer.peer, consumer.tag)
 
 
 def _explain_missing_consumers(queue: Queue, history: History) -> Cause:
     if queue.is_delay_queue and not history.had_consumers:
-        return "delayed"
+        is_late = (queue.evidence.expired_s or 0.0) >= MIN_FAULT_WAIT_S
+        return (
+            "expiry_blocked"
+            if is_late and not (queue.blocked_targets or queue.holds_unroutable)
+            else "delayed"
+        )
     is_unused_target = history.is_dead_letter_target and not (queue.was_consumed or history.had_consumers)
     if is_unused_target or queue.is_parking_lot:
-        return "parked"
+        # The collector measures the failures of the queues that it recognizes. For others, the trend decides.
+        is_growing = history.growth >= MIN_GROWTH and not queue.failure_origins
+        return "failures_arriving" if is_growing else "parked"
     is_fetching = bool(queue.deliver_rate) and not history.had_consumers
     return "polled" if is_fetching or history.is_polled or history.is_batch else "no_consumers"
 
@@ -278,8 +369,18 @@ def _find_stuck(queue: Queue, active: Sequence[Consumer], usual_processing_s: fl
     # The median of the faster half is a healthy consumer even if most are stuck.
     usual_s = median_low(sorted(paces_s)[: len(paces_s) // 2 + 1]) if paces_s else math.inf
 
+    evidence = queue.evidence
+
     def is_stuck(consumer: Consumer) -> bool:
         processing = consumer.processing_time or queue.processing_time
+        # A scheduled message is held on purpose, until it is due.
+        if evidence.holds_only_scheduled or (
+            evidence.overdue_s is not None and evidence.overdue_s < STUCK_AFTER_S
+        ):
+            return False
+        if evidence.overdue_s is not None:  # The processing time includes that wait.
+            is_suspect = evidence.holder is None or _is_holder(queue, consumer)
+            return is_suspect and (consumer.oldest_age or 0.0) >= max(STUCK_AFTER_S, 2 * usual_processing_s)
         # Long tasks are normal for some queues.
         longest_s = max(usual_processing_s, processing.p99 if processing else 0.0)
         if (consumer.oldest_age or 0.0) >= max(STUCK_AFTER_S, 2 * longest_s):
@@ -324,7 +425,7 @@ def _describe_stuck(consumer: Consumer) -> StuckConsumer:
     )
     # Clients choose these names, and one that the database rejects would stop every evaluation.
     return StuckConsumer(
-        escape_for_storage(consumer.name or consumer.tag),
+        escape_for_storage(consumer.label),
         escape_for_storage(consumer.tag),
         consumer.connection,
         consumer.outstanding,

@@ -37,6 +37,7 @@ def summarize(
         deliver_rate=fmean(sample["deliver_rate"] for sample in recent) if recent else 0.0,
         earlier_publish_rate=earlier_rate,
         usual_processing_s=median_low(processing_times_s or _list_ack_gaps_s(hour) or [0.0]),
+        max_processing_s=max(processing_times_s, default=0.0),
         had_consumers=any(sample["consumers"] for sample in hours),
         # The delivery rate is still above zero in the interval after the last consumer has left.
         is_polled=any(b["deliver_rate"] and not a["consumers"] + b["consumers"] for a, b in pairwise(recent)),

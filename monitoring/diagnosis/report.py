@@ -16,12 +16,14 @@ from brokers.domain.types import DiscardReason, QueueKey
 from brokers.features.clusters.views.overview import SuggestedAction
 from brokers.models import Cluster
 from brokers.text.formatting import duration, number, rate, rate_limit
-from monitoring.diagnosis.causes import Cause, Diagnosis
+from monitoring.diagnosis.causes import HEALTHY_CAUSES, Cause, Diagnosis
 
 logger = logging.getLogger(__name__)
 
 _CONSUMERS: Final = (_("View consumers"), "queue-consumers")
+_MESSAGES: Final = (_("View messages"), "queue-messages")
 _RESUME: Final = (_("Resume…"), "queue-resume")
+_FIX_CONSUMERS: Final = _("Read the errors of the failed messages. Fix the consumers or their dependency.")
 _TEXTS: Final[Mapping[Cause, tuple[str, str, tuple[str, str] | None]]] = {
     "none": (_("No backlog. Consumers are keeping up."), "", None),
     "draining": (_("The consumers are catching up."), "", None),
@@ -44,7 +46,7 @@ _TEXTS: Final[Mapping[Cause, tuple[str, str, tuple[str, str] | None]]] = {
     "redelivery_loop": (
         _("Consumers requeue the same messages repeatedly."),
         _("Find the failing messages, and set a delivery limit with a dead letter exchange."),
-        (_("View messages"), "queue-messages"),
+        _MESSAGES,
     ),
     "blocked_group": (
         _("Messages wait behind the first message of their group."),
@@ -78,6 +80,39 @@ _TEXTS: Final[Mapping[Cause, tuple[str, str, tuple[str, str] | None]]] = {
         _("Consumers reject every message, and the messages are retried."),
         _("Fix the consumers or their dependency, and limit the number of retries."), _CONSUMERS,
     ),
+    "failing": (
+        _("Consumers fail to process messages, which end in {queues}."), _FIX_CONSUMERS, None,
+    ),
+    "failures_arriving": (_("Failed messages keep arriving in this queue."), _FIX_CONSUMERS, None),
+    "retrying": (
+        _("Messages fail and are retried."),
+        _("Fix the consumers or their dependency, and limit the number of retries. More consumers will not help."),
+        _MESSAGES,
+    ),
+    "stuck_message": (
+        _("Consumer {name} holds a message while it processes later ones."),
+        _("Unless that is a long task, the task hangs or the code omits an acknowledgment. Restart the consumer, "
+          "or close its connection to requeue the message."),
+        _MESSAGES,
+    ),
+    "starved": (
+        _("Messages with a higher priority keep overtaking the oldest ones."),
+        _("Add consumers, or use a separate queue for each priority."), _MESSAGES,
+    ),
+    "high_prefetch": (
+        _("One consumer has prefetched the backlog, while others are idle."),
+        _("Lower the prefetch count (basic.qos), and restart that consumer. More consumers will not help."),
+        _CONSUMERS,
+    ),
+    "scheduled_prefetch": (
+        _("Messages that are not due yet fill the consumers' prefetch buffers."),
+        _("Raise the prefetch count, or let scheduled messages wait in a delay queue."), _CONSUMERS,
+    ),
+    "expiry_blocked": (
+        _("Expired messages wait behind one with a longer TTL."),
+        _("Messages expire only at the head of a queue. Use a separate queue for each delay."), _MESSAGES,
+    ),
+    "scheduled": (_("The messages are scheduled, and none is due yet."), "", None),
     "discarding": ("", "", (_("View limits"), "queue-setup")),
     "dead_letters_held": (
         _("Dead letters reach no queue and stay in this one."),
@@ -161,6 +196,10 @@ _EVIDENCE: Final[tuple[tuple[str, str, Callable[[Any], str]], ...]] = (
     ("name", _("Stuck consumer"), str),
     ("unacked", _("Messages it holds"), number),
     ("held_s", _("Held for at least (includes prefetch wait)"), duration),
+    ("lag_s", _("Lag"), duration),
+    ("error_queue_share", _("Error queue ratio"), "{:.0%}".format),
+    ("retry_share", _("Retries among new messages"), "{:.0%}".format),
+    ("max_retries", _("Most retries of a message"), number),
     ("ready", _("Ready"), number),
     ("publish_rate", _("Publish rate"), _per_second),
     ("earlier_publish_rate", _("Publish rate before the backlog"), _per_second),
@@ -202,7 +241,7 @@ class Report:
 
     @property
     def has_cause(self) -> bool:
-        return self.diagnosis.cause not in ("none", "unknown", "draining", "delayed", "parked")
+        return self.diagnosis.cause not in (*HEALTHY_CAUSES, "unknown")
 
     @property
     def _discard_texts(self) -> tuple[str, str]:
@@ -212,7 +251,12 @@ class Report:
     def summary(self) -> str:
         stuck = self.diagnosis.stuck_consumer
         summary = _join(self._discard_texts[0], _TEXTS[self.diagnosis.cause][0])
-        return summary.format(name=stuck.name if stuck else "")
+        summary = summary.format(
+            name=stuck.name if stuck else "", queues=", ".join(self.diagnosis.dead_letter_queues)
+        )
+        if self.diagnosis.cause == "no_consumers" and any(names := self.diagnosis.applications):
+            return summary + " " + gettext("Last consumed by: {names}.").format(names=", ".join(names))
+        return summary
 
     @property
     def _is_link_stuck(self) -> bool:
@@ -265,6 +309,10 @@ class Report:
         if link := _TEXTS[self.diagnosis.cause][2]:
             url = reverse(link[1], args=(cluster.slug, *queue))
             actions.append(SuggestedAction(gettext(link[0]), url, is_operation=link == _RESUME))
+        if self.diagnosis.cause in ("failing", "failures_arriving"):
+            name = next(iter(self.diagnosis.dead_letter_queues), queue[1])
+            url = reverse("dead-letter-queue", args=(cluster.slug, queue[0], name))
+            actions.append(SuggestedAction(gettext("View dead letters"), url))
         stuck = self.diagnosis.stuck_consumer
         if stuck and stuck.connection and not self._is_link_stuck and cluster.scope.is_whole_cluster:
             url = reverse("connection-close", args=(cluster.slug, stuck.connection))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -20,7 +21,7 @@ from brokers.text.naming import escape_for_storage
 from monitoring.diagnosis.causes import RECENT_S, Diagnosis, History, diagnose
 from monitoring.diagnosis.history import HISTORY_STEP_S, Samples, summarize
 from monitoring.timeseries import store
-from monitoring.timeseries.live import queue_values
+from monitoring.timeseries.live import Failures, queue_values
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
 
 logger = logging.getLogger(__name__)
@@ -126,7 +127,12 @@ def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dic
             for name, points in series.items()
         }
 
-    queues = [queue for queue in queues if queue.dead_letter_rate or "backlog" in queue_values(queue, 0)]
+    failures = _read_failures(cluster, at)
+    queues = [
+        queue
+        for queue in queues
+        if queue.dead_letter_rate or queue.key in failures or "backlog" in queue_values(queue, 0)
+    ]
     rates = ("deliver_rate", "ack_rate", "redeliver_rate", "dead_letter_rate")
     recent = read(queues, RECENT_S, HISTORY_STEP_S, "depth", "consumers", *rates)
     consumed = [queue for queue in queues if queue.consumers and queue.messages]
@@ -136,10 +142,25 @@ def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dic
     hours = read(unconsumed, SCHEDULE_HISTORY_S, 60, "ready", "consumers", "deliver_rate")
     targets = {row.key for row in list_dead_letter_queues(cluster)} if unconsumed else ()
     return {
-        queue.key: summarize(
-            queue,
-            *(samples.get(queue.key, []) for samples in (recent, hour, hours)),
-            is_dead_letter_target=queue.key in targets,
+        queue.key: replace(
+            summarize(
+                queue,
+                *(samples.get(queue.key, []) for samples in (recent, hour, hours)),
+                is_dead_letter_target=queue.key in targets,
+            ),
+            failures=failures.get(queue.key),
         )
         for queue in queues
+    }
+
+
+def _read_failures(cluster: Cluster, at: float) -> dict[QueueKey, Failures]:
+    """Return the collector's current failures, both by source queue and by error queue."""
+    latest = store.latest(cluster.pk, "cluster", ())
+    stored = latest.affected.get("error_queue_share", {}) if at - latest.at < RECENT_S else {}
+    decoded = ((json.loads(value), queue_of_subject(subject)) for subject, value in stored.items())
+    return {
+        (vhost, name): Failures(share, tuple(names))
+        for (share, names), (vhost, source) in sorted(decoded)  # A shared error queue gets the largest share.
+        for name in (source, *names)
     }

@@ -21,7 +21,7 @@ from brokers.text.patterns.wildcards import matcher
 BACKLOG_METRIC_PREFIXES: Final = (
     "ready", "unacked", "depth", "oldest_age", "wait", "limit_share", "utilisation", "ack_rate", "deliver_rate",
     "redeliver", "expire_rate", "drop_rate", "discarded", "time_in_queue", "processing_time", "backlog",
-    "dead_letter_rate",
+    "dead_letter_rate", "lag", "error_queue_share",
 )  # fmt: skip
 
 
@@ -60,6 +60,12 @@ class Rule(models.Model):
         ABOVE = "above", _("above")
         BELOW = "below", _("below")
 
+    class DiagnosisFilter(models.TextChoices):
+        NONE = "", _("whatever the diagnosis is")
+        FAULT = "fault", _("only if the diagnosis finds a fault")
+        UNLESS_HEALTHY = "unless_healthy", _("unless the diagnosis finds the queue healthy")
+        UNLESS_RETRIED = "unless_retried", _("unless the dead letters are retried successfully")
+
     name = models.CharField(max_length=100, unique=True)
     slug = models.SlugField(unique=True, help_text="Identifies the rule in exports and names its runbook.")
     description = models.TextField(blank=True)
@@ -93,6 +99,14 @@ class Rule(models.Model):
     )
     only_comparison = models.CharField(max_length=5, choices=Comparison.choices, blank=True)
     only_threshold = models.FloatField(null=True, blank=True)
+    diagnosis_filter = models.CharField(
+        max_length=20,
+        choices=DiagnosisFilter.choices,
+        blank=True,
+        default="",
+        db_default="",
+        help_text="For a rule on a queue's backlog, the diagnoses with which it raises an alert.",
+    )
     duration = models.PositiveIntegerField(
         default=0, help_text="Seconds the condition must be true before the alert fires."
     )

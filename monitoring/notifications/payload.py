@@ -34,7 +34,7 @@ ESCALATED: Final = "escalated"
 RESOLVED: Final = "resolved"
 TEST: Final = "test"
 MAX_RELATED: Final = 10
-RULES_WITH_RECOVERY: Final = ("messages-discarded", "dead-letters-arriving")
+RULES_WITH_RECOVERY: Final = ("messages-discarded", "dead-letters-arriving", "messages-failing")
 """The rules whose runbooks have recovery steps. A diagnosis replaces only the first step of those."""
 _FIRST_STEP: Final = re.compile(r"\A1\. .*?(?=\n2\. )", re.DOTALL)
 _PLACEHOLDER: Final = re.compile(r"\b(?:CLUSTER|NODE|VHOST|DEAD-LETTER-QUEUE|QUEUE)\b")
@@ -107,7 +107,9 @@ def for_test(text: str, at: datetime) -> dict[str, Any]:
 def list_related(alert: Alert) -> list[dict[str, Any]]:
     """Return the alerts that ``alert`` has caused by rule: their number, and the first subjects."""
     subjects: dict[Rule, list[str]] = defaultdict(list)
-    effects = alert.effects.exclude(fired=None).exclude(subject__startswith=f"{CONSOLE_VHOST}: ")
+    effects = alert.effects.exclude(subject__startswith=f"{CONSOLE_VHOST}: ")
+    # The other queues of a failed application get no notification, so they are named even before they fire.
+    effects = effects.exclude(fired=None, **({"subject": alert.subject} if alert.queue else {}))
     for effect in effects.select_related("rule").order_by("subject"):
         subjects[effect.rule].append(effect.subject)
     return [

@@ -94,6 +94,14 @@ EXTRA_METRICS: Final = (
         "Fraction of messages that are dead-lettered, except by the expiry in a delay queue",
         lambda queue: live.queue_values(queue, 0).get("failure_share", 0) if queue.dead_letter_rate else 0,
     ),
+    QueueMetric(
+        "queue_lag_seconds", "Time for which the most overdue message has been due", lambda queue: queue.lag
+    ),
+    QueueMetric(
+        "queue_failed_arrival_ratio",
+        "Fraction of the arriving messages that have failed in another queue",
+        lambda queue: sum(queue.failure_origins.values()),
+    ),
     QueueMetric("queue_oldest_message_age_seconds", "Age of the oldest message", oldest_age),
     *(QueueMetric(f"queue_{name}", help, _traffic_control_reader(name)) for name, help in _TRAFFIC_CONTROL),
     *(

@@ -21,7 +21,7 @@ def queue_diagnosis(page: BaseQueuePage, queue: Queue | None) -> Report | None:
     if queue is None or not (queue.led or queue.waiting_for) or page.state.connection_error is not None:
         return None
     has_banner = queue.is_paused or queue.is_breaker_open
-    if not queue.waiting_for and (has_banner or not (queue.messages or queue.discarded)):
+    if not queue.waiting_for and has_banner:
         return None
     result = page.query_cluster(("diagnosis-of", queue.key), lambda: list_consumers(page.cluster, queue))
     report = Report(diagnose_queue(page.cluster, queue, result["query_result"], time.time()))

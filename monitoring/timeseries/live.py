@@ -9,12 +9,12 @@ import json
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict
-from typing import Final
+from typing import Final, NamedTuple
 
 from brokers.adapters.fault_domains import FaultDomains, target_replica_count, voting_nodes
 from brokers.adapters.interfaces.clients import STUCK_AFTER_S
 from brokers.domain.health import AffectedObjects, Health
-from brokers.domain.types import Node, Queue, SiteRole, list_restrictions
+from brokers.domain.types import Node, Queue, SiteRole, error_queue_stem, list_restrictions
 from brokers.text.naming import escape_for_storage, queue_name
 from monitoring.timeseries.metric import PERCENTILE_METRICS
 from monitoring.timeseries.subject import Subject, subject_of_queue
@@ -27,7 +27,13 @@ SUMMED_METRICS: Final = (
     "dead_letter_rate", "expire_rate", "drop_rate", "consumers", "replicas_missing",
 )  # fmt: skip
 """Queue metrics whose cluster value is the sum over all queues."""
-METRICS_AGGREGATED_BY_MAX: Final = ("oldest_age", "replica_lag", "replica_lag_bytes", "replica_lag_seconds")
+METRICS_AGGREGATED_BY_MAX: Final = (
+    "oldest_age",
+    "lag",
+    "replica_lag",
+    "replica_lag_bytes",
+    "replica_lag_seconds",
+)
 """Queue metrics whose cluster value is the maximum over all queues."""
 TRAFFIC_CONTROL_METRICS: Final = ("paused_indefinitely", "breaker_open", "delivery_rate_limit")
 """Queue metrics that exist only while the queue is paused, has a circuit breaker or has a rate limit."""
@@ -39,15 +45,28 @@ MIN_BACKLOG_S: Final = 5.0
 """Messages that wait for less than this are not a backlog."""
 MIN_LOOP_SHARE: Final = 0.5
 """A queue may be in a redelivery loop if at least this fraction of deliveries are failed redeliveries."""
+MIN_ERROR_QUEUE_SHARE: Final = 0.05
+"""A larger share of a queue's messages in error queues is a fault."""
+MIN_RETRY_SHARE, MIN_RETRIED_MESSAGES = 0.35, 4
+"""This many retries among the arrivals are a fault. The share is at least 0.5 if every message fails."""
+MIN_ENDLESS_RETRIES: Final = 10
 MIN_DUPLICATE_TAKEOVERS: Final = 10
 """The number of consecutive session takeovers that indicates two MQTT clients with the same ID."""
 _QUEUE_METRICS: Final = {
     **{name: name for name in SUMMED_METRICS if name != "replicas_missing"},
     "depth": "messages",
     "oldest_age": "oldest_age",
+    "lag": "lag",
     "utilisation": "consumer_utilisation",
 }
 """The attribute of ``Queue`` that holds each metric."""
+
+
+class Failures(NamedTuple):
+    """The share of a queue's recent deliveries that has ended in the ``error_queues``."""
+
+    share: float
+    error_queues: tuple[str, ...]
 
 
 def compute_metrics(
@@ -164,18 +183,35 @@ def has_backlog(queue: Queue) -> bool:
     """Return whether messages wait noticeably, in the queue or in the consumers' prefetch buffers."""
     if not (queue.ready or queue.unacked):
         return False  # Either the queue is empty, or it is reported as lacking statistics.
+    if queue.evidence.overdue_s is not None:
+        return queue.evidence.overdue_s >= MIN_BACKLOG_S
     prefetched = max(0, queue.unacked_count.known_part - queue.consumer_count.known_part)
     waiting = queue.ready_count.known_part + prefetched
     is_old = bool(queue.ready) and (queue.oldest_age or 0.0) >= MIN_BACKLOG_S
     return is_old or waiting > MIN_BACKLOG_S * (consume_rate_of(queue) or 0.0)
 
 
+def is_retrying(queue: Queue) -> bool:
+    """Return whether many of the queue's messages are retried, or any of them very often."""
+    evidence = queue.evidence
+    is_frequent = evidence.retried >= max(MIN_RETRIED_MESSAGES, MIN_RETRY_SHARE * evidence.arrivals)
+    if not (is_frequent or evidence.max_retries >= MIN_ENDLESS_RETRIES):
+        return False
+    # These queues receive only failed messages, so their share is meaningless.
+    is_for_failures = "retr" in queue.name.lower() or error_queue_stem(queue.name) is not None
+    return queue.was_consumed and not (
+        queue.is_helper or (is_for_failures and evidence.retried == evidence.arrivals)
+    )
+
+
 def _may_have_fault(queue: Queue, metrics: Values) -> bool:
     """Return False if a diagnosis could not find a lasting fault, so that most queues need no diagnosis."""
-    if queue.holds_unroutable:
+    if queue.holds_unroutable or is_retrying(queue):
         return True
     # Only the history tells a delay queue from a work queue whose counters a leader change has reset.
     if not queue.messages or not queue.expects_consumers or queue.is_parking_lot:
+        return False
+    if queue.evidence.overdue_s == 0 and not queue.redeliver_rate:
         return False
     is_held = not queue.ack_rate if queue.oldest_age is None else queue.oldest_age >= STUCK_AFTER_S
     return is_held or has_backlog(queue) or metrics.get("redeliver_share", 0.0) >= MIN_LOOP_SHARE
@@ -315,7 +351,7 @@ def aggregate_queues(known_values: Callable[[str], Sequence[float]], count: int)
     is_empty = has_statistics and not metrics["ready"]
     for name in METRICS_AGGREGATED_BY_MAX:
         values = known_values(name)
-        if values or (is_empty if name == "oldest_age" else not has_replicas):
+        if values or (is_empty if name in ("oldest_age", "lag") else not has_replicas):
             metrics[name] = max(values, default=0.0)
     return metrics | _redelivery_metrics(metrics)
 

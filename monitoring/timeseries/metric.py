@@ -92,6 +92,8 @@ _METRICS: Final = (
     Metric(27, "delivery_rate_limit", _("Delivery rate limit"), "messages/s", _QUEUE, worst="min"),
     Metric(120, "backlog", _("Has a backlog"), "flag", _QUEUE),
     Metric(121, "failure_share", _("Dead letter ratio"), "share", _QUEUE),
+    Metric(150, "lag", _("Lag"), "seconds", _CLUSTER_AND_QUEUE, is_age=True),
+    Metric(151, "error_queue_share", _("Error queue ratio"), "share", _QUEUE),
     *_percentiles(100, "time_in_queue", _("Time in queue"), "seconds"),
     *_percentiles(103, "processing_time", _("Processing time with prefetch wait"), "seconds"),
     *_percentiles(106, "confirm_latency", _("Confirm latency"), "seconds"),

@@ -260,6 +260,7 @@ class QueueDetail(ResponseSchema):
     unacked: int | None
     bytes: int | None
     oldest_age: float | None = Field(description="Age of the oldest message in seconds.")
+    lag: float | None = Field(description="Seconds for which the most overdue message has been due.")
     consumers: int | None
     consumer_utilisation: float | None = Field(
         description="Fraction of the time in which a consumer could accept a message immediately."
@@ -301,7 +302,7 @@ class QueueDetail(ResponseSchema):
 
 
 class StuckConsumerDetail(ResponseSchema):
-    name: str = Field(description="The name of its connection, or else its consumer tag.")
+    name: str = Field(description="The name of its connection or worker, or else its user and host.")
     tag: str
     connection: str
     unacked: int | None
@@ -335,6 +336,14 @@ class DiagnosisDetail(ResponseSchema):
     stuck_consumer: StuckConsumerDetail | None = Field(description="The first of `stuck_count` consumers.")
     stuck_count: int | None
     is_single_active: bool
+    lag_s: float | None = Field(description="Seconds for which the most overdue message has been due.")
+    error_queue_share: float | None = Field(
+        description="Fraction of the deliveries that ends in error queues."
+    )
+    retry_share: float | None = Field(description="Fraction of the sampled arrivals that are retries.")
+    max_retries: int | None = Field(description="The most retries of a sampled message.")
+    applications: list[str] = Field(description="The current consumers, or else the last ones.")
+    consumers_left_at: float | None = Field(description="Unix time at which the last consumer left.")
     estimated_extra_consumers: int | None = Field(
         description="Additional consumers to match the publish rate."
     )
@@ -448,4 +457,6 @@ def _cluster_summary(cluster: Cluster) -> ClusterSummary:
 
 
 def _queue_detail(queue: Queue) -> QueueDetail:
-    return QueueDetail.model_validate({**asdict(queue), "leader_pinned": queue.leader_stays})
+    return QueueDetail.model_validate(
+        {**asdict(queue), "leader_pinned": queue.leader_stays, "lag": queue.lag}
+    )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from brokers.adapters.listing import ALL, Listing, Query
 from brokers.domain.types import QueueKey
+from brokers.embedded.engine.control.frameworks import CELERY_CONSUMER_TAG, CELERY_CONTROL_SUFFIX
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
@@ -72,7 +73,20 @@ class Clients(ABC):
         return ()
 
     def consumers_of(self, queue: QueueKey) -> Listing[Consumer]:
-        """Return a queue's consumers, starting with the one that has the oldest unacked message."""
-        return self.consumers(
+        """Return a queue's consumers, starting with the one that has the oldest unacked message.
+
+        The ``name`` of a Celery worker's consumer is the name of the worker.
+        """
+        listing = self.consumers(
             Query(vhost=queue[0], queue=queue[1], sort="oldest_age", descending=True, count=ALL.count)
         )
+        if all(row.name or not CELERY_CONSUMER_TAG.fullmatch(row.tag) for row in listing.rows):
+            return listing
+        control = self.consumers(replace(ALL, vhost=queue[0], search=CELERY_CONTROL_SUFFIX)).rows
+        workers = {
+            row.connection: name
+            for row in control
+            if not (name := row.queue.removesuffix(CELERY_CONTROL_SUFFIX)).endswith(".reply")
+        }
+        rows = tuple(replace(row, name=row.name or workers.get(row.connection, "")) for row in listing.rows)
+        return replace(listing, rows=rows)

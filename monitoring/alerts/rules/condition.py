@@ -53,6 +53,8 @@ _OPTIONAL_METRICS: Final = {
         "limit_share",
         "backlog",
         "failure_share",
+        "error_queue_share",
+        "lag",
         "discarded",
         "consumers",
         *TRAFFIC_CONTROL_METRICS,
@@ -136,7 +138,7 @@ def is_suspended_by_pause(rule: Rule) -> bool:
         return rule.metric in ("deliver_rate", "ack_rate", "utilisation")
     if rule.metric in ("ready", "depth"):
         return rule.kind == "rate" or rule.only_metric in ("consumers", "deliver_rate", "ack_rate", "wait")
-    return rule.metric in ("oldest_age", "wait", "backlog")
+    return rule.metric in ("oldest_age", "lag", "wait", "backlog")
 
 
 def is_explained_by_pause(rule: Rule, values: Mapping[str, float]) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from django.utils.translation import gettext_noop as _
 
 from monitoring.models import Rule
+from monitoring.timeseries.live import MIN_ERROR_QUEUE_SHARE
 
 MINUTE: Final = 60
 HOUR: Final = 60 * MINUTE
@@ -93,7 +94,7 @@ _BUILTIN_RULES: Final = (
     ),
     _builtin(
         "queue-backlog", "queue", "backlog", threshold=0, duration=190, keep_firing=MINUTE,
-        name=_("Messages not processed"),
+        diagnosis_filter="fault", name=_("Messages not processed"),
         description=_("The diagnosis of a queue has found a fault for three minutes, such as missing, stuck or "
             "slow consumers."),
         message=_("Messages in {subject} are not being processed in time."),
@@ -101,7 +102,7 @@ _BUILTIN_RULES: Final = (
     _builtin(
         "queue-growing", "queue", "ready", kind="rate", threshold=0.02, clear_threshold=0, window=2 * MINUTE,
         excluded=DEAD_LETTER_QUEUE_PATTERNS, only_metric="wait", only_threshold=2 * MINUTE, duration=4 * MINUTE,
-        keep_firing=2 * MINUTE, name=_("Queue growing"),
+        keep_firing=2 * MINUTE, diagnosis_filter="unless_healthy", name=_("Queue growing"),
         description=_("Messages are published faster than they are consumed. Consumers are too few, too slow "
             "or disconnected."),
         message=_("{subject} is growing by {value}."),
@@ -110,24 +111,31 @@ _BUILTIN_RULES: Final = (
         "queue-without-consumers", "queue", "ready", threshold=1, clear_threshold=0,
         excluded=DEAD_LETTER_QUEUE_PATTERNS,
         only_metric="consumers", only_comparison="below", only_threshold=1, duration=HOUR,
-        keep_firing=30, name=_("Queue without consumers"),
+        keep_firing=30, diagnosis_filter="unless_healthy", name=_("Queue without consumers"),
         description=_("A queue has had messages but no consumers for an hour."),
         message=_("{subject} has {value} messages and no consumers."),
     ),
     _builtin(
         "oldest-message-too-old", "queue", "oldest_age", threshold=HOUR, clear_threshold=50 * MINUTE,
         excluded=DEAD_LETTER_QUEUE_PATTERNS, only_metric="consumers", duration=MINUTE, keep_firing=30,
-        name=_("Oldest message too old"),
+        diagnosis_filter="unless_healthy", name=_("Oldest message too old"),
         description=_("A message has waited too long although the queue has consumers. They are too slow or "
             "stuck."),
         message=_("The oldest message in {subject} is {value} old."),
     ),
     _builtin(
         "dead-letters-arriving", "queue", "dead_letter_rate", threshold=0, only_metric="failure_share",
-        only_threshold=0.03, keep_firing=5 * MINUTE, name=_("Dead letters arriving"),
+        only_threshold=0.03, keep_firing=5 * MINUTE, diagnosis_filter="unless_retried",
+        name=_("Dead letters arriving"),
         description=_("Messages are being dead-lettered because they were rejected, expired or exceeded a "
             "length limit."),
         message=_("{subject} is dead-lettering messages at {value}."),
+    ),
+    _builtin(
+        "messages-failing", "queue", "error_queue_share", threshold=MIN_ERROR_QUEUE_SHARE, duration=20,
+        keep_firing=2 * MINUTE, name=_("Messages failing"),
+        description=_("Consumers fail to process messages, which arrive in an error queue."),
+        message=_("{value} of the recent messages of {subject} have failed."),
     ),
     _builtin(
         "redelivery-storm", "queue", "redeliver_share", threshold=0.5, clear_threshold=0.25,

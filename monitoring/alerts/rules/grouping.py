@@ -6,10 +6,14 @@ rules. An alert whose metric it does not name, such as any loss of messages, alw
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
+
+from monitoring.diagnosis.causes import FAILURE_CAUSES, STUCK_CAUSES, Diagnosis
+from monitoring.timeseries.subject import subject_of_queue
 
 CAUSE_GRACE_S: Final = 45.0
 """The time for which the alerts that a resolved cause has triggered may continue without notifying.
@@ -36,7 +40,18 @@ _MEMBERSHIP: Final = (
     "broken_links",
 )
 _ELECTION: Final = ("has_leader", "quorum")
-_BACKLOG: Final = ("backlog", "growth", "ready", "unacked", "oldest_age", "depth", "limit_share", "wait")
+_BACKLOG: Final = (
+    "backlog",
+    "growth",
+    "ready",
+    "unacked",
+    "oldest_age",
+    "lag",
+    "depth",
+    "limit_share",
+    "wait",
+)
+_FAILURES: Final = ("dead_letter_rate", "error_queue_share", "task_failure_share", "redeliver_share")
 _STALL: Final = (*_BACKLOG, "consumers", "deliver_rate", "ack_rate")
 _TASKS: Final = ("beat", "worker", "checks")
 """The console's services that use the cluster as their broker."""
@@ -108,6 +123,22 @@ class GroupMember:
     fired: float | None = None
     cleared: float | None = None
     is_flapping: bool = False
+    vhost: str = ""
+    queue: str = ""
+    diagnosis: Diagnosis | None = None
+    is_silenced: bool = False
+    cause_key: int | None = None
+    """The root cause at the previous evaluation."""
+
+    @property
+    def application_fault(self) -> str | None:
+        """The way in which the consumers of the alert's queue fail, or None if the alert is not about them."""
+        if self.subject_kind != "queue" or self.symptom not in (*_BACKLOG, *_FAILURES):
+            return None
+        cause = self.diagnosis.cause if self.diagnosis else None
+        if cause == "no_consumers" or cause in STUCK_CAUSES:
+            return "stopped" if cause == "no_consumers" else "stuck"
+        return "failing" if self.symptom in _FAILURES or cause in FAILURE_CAUSES else cause and "slow"
 
     @property
     def symptom(self) -> str:
@@ -140,7 +171,52 @@ def find_causes(members: Sequence[GroupMember], now: float) -> dict[int, int]:
         is_unknown = member.subject_kind == "node" and member.subject in down and member.symptom != "up"
         if (member.subject_kind, member.symptom) in _EFFECTS and not is_unknown:
             causes[member.subject if member.subject_kind == "queue" else None].append(member)
-    return {key: root.key for key, root in roots.items()}
+    firsts = _group_by_application([member for member in members if member.key not in roots], now)
+    return {key: firsts.get(root.key, root.key) for key, root in roots.items()} | firsts
+
+
+def _group_by_application(members: Sequence[GroupMember], now: float) -> dict[int, int]:
+    """Map each further alert about the failure of one application to the alert that fired first."""
+    firsts: dict[int, int] = {}
+    # The first alerts by their key, their queue and their applications: there can be thousands of queues.
+    index: dict[object, list[GroupMember]] = defaultdict(list)
+    faults = (member for member in members if member.application_fault)
+    for member in sorted(
+        faults, key=lambda member: (member.fired or math.inf, member.started, member.subject)
+    ):
+        applications = member.diagnosis.applications if member.diagnosis else ()
+        keys = [member.subject, *((member.vhost, name) for name in applications)]
+        candidates = (first for key in (member.cause_key, *keys) for first in index.get(key, ()))
+        for first in candidates if member.cleared is None else ():
+            if _is_same_incident(first, member) and _is_present(first, member, now):
+                firsts[member.key] = first.key
+                break
+        else:
+            targets = member.diagnosis.dead_letter_queues if member.diagnosis else ()
+            for key in (member.key, *keys, *(subject_of_queue(member.vhost, name) for name in targets)):
+                index[key].append(member)
+    return firsts
+
+
+def _is_same_incident(first: GroupMember, later: GroupMember) -> bool:
+    is_alike = first.application_fault == later.application_fault
+    if later.severity > first.severity:
+        return False
+    if first.subject == later.subject:
+        # ``_EFFECTS`` relates the symptoms of a backlog. Here, failures join each other and their backlog.
+        return is_alike and (first.symptom in _FAILURES or later.symptom in _FAILURES)
+    if first.diagnosis and later.diagnosis and later.diagnosis.cause == "failures_arriving":
+        return later.queue in first.diagnosis.dead_letter_queues
+    if first.is_silenced:
+        return False
+    if later.cause_key == first.key and (is_alike or later.application_fault == "slow"):
+        return True  # This includes the time in which the application catches up.
+    left_at, later_left_at = (item.diagnosis and item.diagnosis.consumers_left_at for item in (first, later))
+    if (
+        left_at and later_left_at
+    ):  # A quiet queue can get its first message long after the worker has stopped.
+        return is_alike and abs(left_at - later_left_at) < CAUSE_GRACE_S
+    return is_alike and abs(first.started - later.started) < 2 * CAUSE_GRACE_S
 
 
 def _precedence(member: GroupMember) -> tuple[int, bool, int, float, str]:

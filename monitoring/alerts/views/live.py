@@ -15,7 +15,7 @@ from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.evaluate import Finding, MetricsSnapshot, OpenAlerts, evaluate
 from monitoring.alerts.rules.grouping import find_causes
 from monitoring.alerts.views.filters import AlertGroup
-from monitoring.alerts.writer import to_group_member
+from monitoring.alerts.writer import to_group_members
 from monitoring.models import Alert, Rule
 from monitoring.models.alerts import Severity
 from monitoring.timeseries.live import compute_metrics
@@ -49,7 +49,7 @@ def find_live_alerts(cluster: Cluster, state: State) -> list[AlertGroup]:
         if builtin.rule.severity == Severity.CRITICAL or builtin.rule.slug in IMMEDIATE_WARNINGS
         for finding in evaluate(builtin.rule, snapshot, OpenAlerts(), lambda rule, names: {})
     ]
-    cause_indexes = find_causes([to_group_member(*entry) for entry in enumerate(alerts)], snapshot.at)
+    cause_indexes = find_causes(to_group_members(alerts), snapshot.at)
     effects: dict[int, list[Alert]] = {
         index: [] for index in range(len(alerts)) if index not in cause_indexes
     }

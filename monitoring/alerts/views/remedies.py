@@ -58,6 +58,7 @@ _LINKS_BY_RULE: Final = {
     "queue-without-consumers": (_QUEUE, _CONSUMERS),
     "oldest-message-too-old": (_CONSUMERS, _LAG),
     "dead-letters-arriving": (_QUEUE, _RemedyLink(_("Dead letters"), "dead-letters")),
+    "messages-failing": (_QUEUE, _RemedyLink(_("Dead letters"), "dead-letters")),
     "redelivery-storm": (
         _CONSUMERS,
         _RemedyLink(_("View messages"), "queue-messages", takes_subject=True),

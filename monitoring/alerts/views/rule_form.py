@@ -32,7 +32,7 @@ METRIC_WITH_DEFAULT_LIMIT: Final = "disk_free"
 FIELDS: Final = (
     "name", "description", "enabled", "kind", "scope", "excluded", "comparison", "threshold", "clear_threshold",
     "limit", "window", "only_metric", "only_comparison", "only_threshold", "duration", "keep_firing", "severity",
-    "labels",
+    "labels", "diagnosis_filter",
 )  # fmt: skip
 
 

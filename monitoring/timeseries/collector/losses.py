@@ -41,7 +41,7 @@ class RetainedLosses:
                 self._losses[subject] = _Loss(queue, queue)
             elif (loss := self._losses.get(subject)) is not None:
                 loss.latest = queue
-                queues[subject] = replace(queue, discarded=loss.reported.discarded)
+                queues[subject] = replace(queue, discarded=loss.reported.losses)
                 if queue.led:
                     is_same_leader = (queue.leader, queue.term) == (loss.reported.leader, loss.reported.term)
                     loss.expires_at = min(loss.expires_at, at if is_same_leader else at + RETENTION_S)

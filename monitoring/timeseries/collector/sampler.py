@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
@@ -15,6 +16,7 @@ from brokers.framework.live.state import Delta, State, merge
 from brokers.framework.live.watcher import ClusterWatcher
 from monitoring.timeseries.block import Grid
 from monitoring.timeseries.block_builder import AGE_METRICS, BlockBuilder, from_stored, to_stored
+from monitoring.timeseries.collector.error_queues import ErrorQueues
 from monitoring.timeseries.collector.losses import RetainedLosses
 from monitoring.timeseries.collector.restarts import PlannedRestarts
 from monitoring.timeseries.latest import Columns
@@ -87,6 +89,7 @@ class Sampler:
         self._counters: dict[tuple[str, str], deque[tuple[float, int]]] = {}
         self._restarts = PlannedRestarts()
         self._losses = RetainedLosses()
+        self._error_queues = ErrorQueues()
         self._internal: set[Subject] = set()
         """The console's own queues, which the cluster's number of queues excludes."""
         self._is_unreachable = False
@@ -190,12 +193,19 @@ class Sampler:
                     client_rates[metric] += self._counter_rate(at, (name, counter), node.totals[counter])
             self._put(at, Subject("node", name), values)
         drained = draining_nodes(sample.nodes.values())
-        for subject, queue in self._losses.apply(at, sample.queues, deleted).items():
+        queues = self._error_queues.apply(at, self._losses.apply(at, sample.queues, deleted), deleted)
+        if failures := self._error_queues.failures:
+            by_name = {subject.name: json.dumps(value) for subject, value in failures.items()}
+            self.affected = {**self.affected, "error_queue_share": by_name}
+        for subject, queue in queues.items():
             if queue.is_internal:
                 self._internal.add(subject)
             if queue.exclusive and subject not in self._current:
                 self._new_exclusive_queues[subject] = at
-            self._put(at, subject, queue_values(queue, len(self._nodes), drained))
+            values = queue_values(queue, len(self._nodes), drained)
+            if subject in failures:
+                values["error_queue_share"] = failures[subject].share
+            self._put(at, subject, values)
         for subject in [
             subject
             for subject, since in self._new_exclusive_queues.items()

@@ -9,6 +9,7 @@ from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.adapters.rabbitmq.management import Management, expect_rabbitmq_response
 from brokers.adapters.rabbitmq.model import build_vhost_model, group_by_vhost
 from brokers.adapters.rabbitmq.topology import WITHOUT_STATS
+from brokers.domain.types import error_queue_stem
 from brokers.embedded.engine.core.metadata.policies import policy_definition
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.settings import resolve_settings
@@ -47,6 +48,9 @@ class DeadLetterQueues:
             sources: dict[str, list[str]] = {}
             for queue, target in _dead_letter_routes(model):
                 sources.setdefault(target, []).append(queue)
+            for name in model.queues.keys() - sources.keys():
+                if (stem := error_queue_stem(name)) and stem in model.queues:
+                    sources[name] = [stem]
             dead_letter_queues += [
                 DeadLetterQueue(vhost, name, tuple(names[:MAX_LISTED_SOURCES]), len(names), False)
                 for name, names in sorted(sources.items())

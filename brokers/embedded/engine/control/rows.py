@@ -398,6 +398,39 @@ class QueueStorage:
 
 
 @dataclass(frozen=True, slots=True)
+class Evidence:
+    """The findings in a bounded sample of a queue's messages. The defaults mean that there are none."""
+
+    framework: str = ""
+    """A key of ``frameworks.FRAMEWORKS``."""
+    applications: tuple[str, ...] = ()
+    """The current consumers, or else the last ones. See ``name_application``."""
+    consumers_left_at: float | None = None
+    arrivals: int = 0
+    """The number of sampled messages that have arrived in about the last minute."""
+    retried: int = 0
+    """The part of ``arrivals`` that repeats a failed attempt."""
+    origins: Mapping[str, int] = field(default_factory=dict)
+    """The part of ``arrivals`` that has failed in another queue, by that queue's name, or "" if it is unknown."""
+    max_retries: int = 0
+    overdue_s: float | None = None
+    """The time since the first message became due. None if all messages were due on arrival."""
+    overtaken_s: float = 0.0
+    """The time for which that message has stayed ready or unacked, if a later one has been settled."""
+    holder: tuple[str, str] | None = None
+    """The ``peer`` and ``tag`` of the consumer that holds that message."""
+    holds_only_scheduled: bool = False
+    """True if there are unacked messages, and none of them is due."""
+    expired_s: float | None = None
+    """The time since the earliest expiry, or 0 before it. None unless all messages have a TTL."""
+
+
+def name_application(connection_name: str, user: str, peer: str) -> str:
+    """Return the name that a client has chosen, or else its user and host."""
+    return connection_name or f"{user}@{peer.partition(' -> ')[0].rpartition(':')[0]}"
+
+
+@dataclass(frozen=True, slots=True)
 class Queue:
     """A queue with its message counts and replicas. Rates are messages per second, or None if not reported."""
 
@@ -482,6 +515,7 @@ class Queue:
     storage: QueueStorage | None = None
     waiting_for: WaitReason | None = None
     """The reason why the elected leader has been waiting for several seconds. It does not affect ``state``."""
+    evidence: Evidence = Evidence()
 
     @classmethod
     def from_row(cls, row: Row) -> Self:
@@ -633,6 +667,11 @@ class Consumer:
     """
     processing_time: Percentiles | None = None
     """Seconds from delivery to settlement, or None if no recent message was measured."""
+
+    @property
+    def label(self) -> str:
+        """The application, worker or host. Libraries generate most tags, so a tag is the last resort."""
+        return name_application(self.name, self.user, self.peer) if self.name or self.peer else self.tag
 
     @property
     def full(self) -> bool:

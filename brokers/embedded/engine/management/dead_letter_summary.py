@@ -16,6 +16,7 @@ from brokers.embedded.engine.control.dead_letter_causes import (
     update_exceptions,
 )
 from brokers.embedded.engine.control.error_headers import ENCODED_MARKERS
+from brokers.embedded.engine.control.frameworks import error_queue_stem
 from brokers.embedded.engine.control.message_rows import DeadLetterQueue, DeadLetterSummary
 from brokers.embedded.engine.core.amqp.properties import decode_properties
 from brokers.embedded.engine.core.amqp.routes import split_route
@@ -62,12 +63,15 @@ class DeadLetterSummaryApi(ManagementApi):
                 if settings is not None and settings.dead_letter_exchange is not None:
                     route = settings.dead_letter_exchange, settings.dead_letter_key
                     sources.setdefault(route, []).append(info.name)
+                if (stem := error_queue_stem(info.name)) and stem in vhost.queues:
+                    sources.setdefault(("", info.name), []).append(stem)
             for route, names in sources.items():
                 await pacer.pace()
                 for target in dead_letter_targets(vhost, *route):
                     row = rows.get((vhost.name, target)) or _empty_row(vhost.name, target)
-                    listed = (*row.sources, *names[: MAX_LISTED_SOURCES - len(row.sources)])
-                    rows[row.key] = replace(row, sources=listed, source_count=row.source_count + len(names))
+                    added = [name for name in dict.fromkeys(names) if name not in row.sources]
+                    listed = (*row.sources, *added[: MAX_LISTED_SOURCES - len(row.sources)])
+                    rows[row.key] = replace(row, sources=listed, source_count=row.source_count + len(added))
         answers, unresponsive = await self._calls.call_all(api.DeadLetterHeads())
         for key in chain(*answers.values()):
             rows[key] = replace(rows.get(key) or _empty_row(*key), holds_dead=True)
@@ -77,7 +81,7 @@ class DeadLetterSummaryApi(ManagementApi):
         queue_keys: list[tuple[str, str]] = []
         reads = 0
         by_group = self._state.by_group
-        for replica, _ in self._queues.leaders.all():
+        for replica, leader in self._queues.leaders.all():
             info = by_group.get(replica.group)
             state = replica.state
             first, end = state.settled.next_gap(state.settled.floor, state.next_position)
@@ -90,7 +94,8 @@ class DeadLetterSummaryApi(ManagementApi):
                 async for message in scan(replica, BrowseSelection(first, first + 1)):
                     is_dead = any(marker in message.header for marker in _DEATH_MARKERS)
                     head = self._heads[replica.group] = (first, is_dead)
-            if head is not None and head[1]:
+            is_parking_lot = error_queue_stem(info.name) is not None and not leader.settlements.acked
+            if (head is not None and head[1]) or (is_parking_lot and not leader.attachments.consumer_count):
                 queue_keys.append((info.vhost, info.name))
         return queue_keys
 

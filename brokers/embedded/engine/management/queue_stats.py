@@ -42,6 +42,7 @@ from brokers.embedded.engine.core.raft.records import UnreadableRecord
 from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.management.base import Component
 from brokers.embedded.engine.management.gate_stats import gate_row
+from brokers.embedded.engine.management.queue_evidence import EvidenceSampler
 from brokers.embedded.engine.management.queue_histograms import (
     SUMMARY_INTERVAL_S,
     Buckets,
@@ -130,7 +131,7 @@ DEAD_LETTER_REASONS: Final = {
     "delivery_limit": SettleOutcome.LIMIT,
 }
 """The dead-letter counters, which follow those in ``COUNTER_NAMES``. Only the fastest-growing is reported."""
-EMPTY_ROW: Final = queue_row(asdict(Queue("", "")))
+EMPTY_ROW: Final = queue_row(asdict(Queue("", "")) | {"evidence": {}})
 """The row of a queue for which no statistics are known."""
 
 Measurement = tuple[int, Measure, Buckets]
@@ -144,6 +145,7 @@ class _QueueStats:
         *(
             "at",
             "dead_letter_reason",
+            "evidence",
             "histograms",
             "log_growth",
             "losses",
@@ -172,6 +174,7 @@ class _QueueStats:
             else _counts(replica, leader)
         )
         self.rates = Rates(counts, was_idle=is_first_leader)
+        self.evidence = EvidenceSampler(replica, leader, is_first_leader=is_first_leader)
         self.histograms = QueueHistograms()
         self.log_growth = LogGrowth()
         self.losses = RecentLosses()
@@ -400,6 +403,14 @@ class QueueRows(Component):
             unacked_bytes=dispatcher.held.size and dispatcher.unacked_bytes(),
             head_timestamp=stats.oldest[2] if stats.oldest else None,
         )
+        next_sample_s = None
+        if not (settings.stream or leader.is_read_only or dispatcher.recipients is not None):
+            vhost, has_time = (
+                self._metadata.state.vhosts[info.vhost],
+                self._scheduler.now() < now + MAX_MEASURING_S,
+            )
+            next_sample_s = stats.evidence.update(vhost, info.name, oldest, has_time=has_time)
+        evidence: Any = stats.evidence.row(round_age)
         # An idle leader does not run, so its state does not show that the lag limit has stopped it.
         is_held = self._is_site_held and self._queues.leaders.is_held(replica.group)
         row = row_of(
@@ -447,6 +458,7 @@ class QueueRows(Component):
             oldest_age=oldest,
             last_failover=replica.failover,
             gate=gate_row(leader.gate),
+            evidence=evidence,
         )
         stats.row = queue_row(row)
         if (
@@ -455,7 +467,7 @@ class QueueRows(Component):
             or any(replica["lag"] for replica in replicas)
         ):
             return now
-        lifetimes = [] if (valid_for_s := stats.rates.valid_for_s) is None else [valid_for_s]
+        lifetimes = [seconds for seconds in (stats.rates.valid_for_s, next_sample_s) if seconds is not None]
         if stats.histograms.pending_since is not None or discarded:
             lifetimes.append(SUMMARY_INTERVAL_S)
         if any(row[measure] for measure in EXPORTED_BOUNDS) or leader.gate.breaker is not None:

@@ -418,7 +418,7 @@ class ExpiryAndLimits:
             # Otherwise, a trickle of high-priority messages would keep all older ones from expiring.
             for head in (dispatcher.oldest_of_tiers(), dispatcher.head()):
                 if head is not None:
-                    self.due = min(self.due, self._get_expiry_time(head))
+                    self.due = min(self.due, self.get_expiry_time(head))
         if done:
             self._first_unoffered = self._state.next_position
         if self.forwarding.blocked and self._state.dying and self.settings.dead_letter_exchange is None:
@@ -455,7 +455,7 @@ class ExpiryAndLimits:
         if dispatcher.check_expiry is None:
             self.expiry_index = None
             return False
-        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self._get_expiry_time)
+        index = self.expiry_index = self.expiry_index or ExpiryIndex(self._state, self.get_expiry_time)
         for position in index.take_expired(self._now, min(recipients.cursor, self._first_unoffered)):
             if position is not None and position in dispatcher.held:
                 index.add(position, self._now + INDEX_INTERVAL_MS)  # The message may be requeued.
@@ -560,7 +560,8 @@ class ExpiryAndLimits:
             stop += 1
         return stop, is_expired
 
-    def _get_expiry_time(self, position: int) -> int:
+    def get_expiry_time(self, position: int) -> int:
+        """Return the Unix time (ms) at which an unsettled message expires, or at least ``NEVER``."""
         entry, base, _ = self._state.locate(position)
         messages = self._read(entry)
         if not (messages.flags & EXPIRATION or self._dispatcher.recipients is not None):
