@@ -160,8 +160,8 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
     evidence, failures = queue.evidence, history.failures
     if cause == "stuck_message":
         stuck = [replace(item, oldest_age=evidence.overtaken_s) for item in active if _is_holder(queue, item)]
-    labels = sorted({consumer.label for consumer in stuck or active})[:MAX_APPLICATIONS]
-    applications = labels or evidence.applications or [""] * history.had_consumers
+    names = sorted({consumer.application for consumer in stuck or active})[:MAX_APPLICATIONS]
+    applications = names or evidence.applications or [""] * history.had_consumers
     error_queues = failures.error_queues if failures else ()
     diagnosis = Diagnosis(
         cause,

@@ -172,12 +172,16 @@ def find_causes(members: Sequence[GroupMember], now: float) -> dict[int, int]:
         if (member.subject_kind, member.symptom) in _EFFECTS and not is_unknown:
             causes[member.subject if member.subject_kind == "queue" else None].append(member)
     firsts = _group_by_application([member for member in members if member.key not in roots], now)
-    return {key: firsts.get(root.key, root.key) for key, root in roots.items()} | firsts
+    for member in (member for member in members if member.key in roots):
+        first = firsts.get(roots[member.key].key)
+        if first is not None and not _is_present(first, member, now):
+            del firsts[roots[member.key].key]  # The first alert has ended, and cannot report this effect.
+    return {key: firsts.get(root.key, root).key for key, root in (roots | firsts).items()}
 
 
-def _group_by_application(members: Sequence[GroupMember], now: float) -> dict[int, int]:
+def _group_by_application(members: Sequence[GroupMember], now: float) -> dict[int, GroupMember]:
     """Map each further alert about the failure of one application to the alert that fired first."""
-    firsts: dict[int, int] = {}
+    firsts: dict[int, GroupMember] = {}
     # The first alerts by their key, their queue and their applications: there can be thousands of queues.
     index: dict[object, list[GroupMember]] = defaultdict(list)
     faults = (member for member in members if member.application_fault)
@@ -189,7 +193,7 @@ def _group_by_application(members: Sequence[GroupMember], now: float) -> dict[in
         candidates = (first for key in (member.cause_key, *keys) for first in index.get(key, ()))
         for first in candidates if member.cleared is None else ():
             if _is_same_incident(first, member) and _is_present(first, member, now):
-                firsts[member.key] = first.key
+                firsts[member.key] = first
                 break
         else:
             targets = member.diagnosis.dead_letter_queues if member.diagnosis else ()

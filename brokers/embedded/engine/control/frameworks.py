@@ -61,6 +61,8 @@ FRAMEWORKS: Final = {
         ),
     )
 }  # fmt: skip
+GENERATED_TAG: Final = re.compile(r"ctag|^(None|bunny-|T_)|^\d*$|[0-9a-f]{12}")
+"""Matches the consumer tags that brokers and client libraries generate."""
 CELERY_CONSUMER_TAG: Final = re.compile(r"None\d+")
 CELERY_CONTROL_SUFFIX: Final = ".celery.pidbox"
 """A Celery worker consumes the queue with its own name and this suffix, on the connection of its tasks."""

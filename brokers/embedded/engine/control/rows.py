@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, ParamSpec, Self, TypeVar
 
 import msgspec
 
+from brokers.embedded.engine.control.frameworks import GENERATED_TAG
 from brokers.embedded.engine.control.gate_rows import DeliveryGate
 from brokers.embedded.engine.control.open_literal import OpenLiteral
 from brokers.embedded.engine.control.waits import WaitReason
@@ -669,9 +670,13 @@ class Consumer:
     """Seconds from delivery to settlement, or None if no recent message was measured."""
 
     @property
+    def application(self) -> str:
+        return name_application(self.name, self.user, self.peer)
+
+    @property
     def label(self) -> str:
-        """The application, worker or host. Libraries generate most tags, so a tag is the last resort."""
-        return name_application(self.name, self.user, self.peer) if self.name or self.peer else self.tag
+        """The application, worker or host. A tag is used only if the application has chosen it."""
+        return self.application if self.name or (self.peer and GENERATED_TAG.search(self.tag)) else self.tag
 
     @property
     def full(self) -> bool:

@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from brokers.embedded.engine.control.error_headers import Failure
 from brokers.embedded.engine.control.frameworks import Annotations, read_annotations
 from brokers.embedded.engine.control.rows import SLOW_AFTER_S, Evidence, Row, name_application, row_of
-from brokers.embedded.engine.core.metadata.events.py
-brokers.embedded.engine.core.metadata.snapshot.py
-brokers.embedded.engine.core.metadata.vhost import VHost
+from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.queue.entries import Run
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.recorder import decode_identity

@@ -78,9 +78,9 @@ ENTRIES: Final = (
         "parked-dead-letters", "A queue retains 300 failed messages, and occasionally receives another.", SPRING,
         queues=[
             QueueSpec("work", phases(Load(reject=0.0005)), dead_letter_to="failed"),
-            QueueSpec("failed", phases(Load(publish=300, consumers=0), (-19, Load(publish=0.1, consumers=0)))),
+            QueueSpec("failed", phases(Load(publish=15, consumers=0), (-400, Load(publish=0.1, consumers=0)))),
         ],
-        end_s=500,
+        history_s=400, end_s=500,
     ),
     Entry(
         "stream-with-retention", "A stream retains its messages after they are read.",
