@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
@@ -21,6 +22,7 @@ class Dependency(ThreadingUnixStreamServer):
         super().__init__(path, _Call)
         self.path = path
         self.is_failing = False
+        self.duration_s = 0.0
         self._lock = threading.Lock()
         self._failed_jobs: set[str] = set()
         self._to_hold: Counter[WorkerId] = Counter()
@@ -44,6 +46,7 @@ class Dependency(ThreadingUnixStreamServer):
 
     def call(self, worker: WorkerId, job: str) -> bool:
         """Block for the duration of the job, and return whether it succeeds."""
+        time.sleep(self.duration_s)
         with self._lock:
             if self.is_failing or (job.endswith("retried") and job not in self._failed_jobs):
                 self._failed_jobs.add(job)

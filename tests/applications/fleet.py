@@ -55,7 +55,14 @@ class Fleet:
     An application has one worker for each URL, which stays with that URL, and one producer, which fails over.
     """
 
-    def __init__(self, urls: Sequence[str], folder: Path, names: Iterable[str] = APPLICATIONS) -> None:
+    def __init__(
+        self,
+        urls: Sequence[str],
+        folder: Path,
+        names: Iterable[str] = APPLICATIONS,
+        interval_s: float = JOB_INTERVAL_S,
+    ) -> None:
+        self._interval_s = interval_s
         self.urls = list(urls)
         """A change applies to the processes that start afterwards."""
         self.names = list(names)
@@ -186,12 +193,12 @@ class Fleet:
 
     # Jobs
 
-    def submit(self, name: str, job_type: str = "plain", size_bytes: int = 100) -> None:
+    def submit(self, name: str, job_type: str = "plain", size_bytes: int = 100, delay_s: int = 0) -> None:
         """Pass a job to an application's producer."""
         with self._traffic_lock:
             job = {
                 "id": f"job-{self._run_id}-{next(self._job_numbers)}-{job_type}",
-                "delay_s": DELAY_S if job_type == "delayed" else 0,
+                "delay_s": DELAY_S if job_type == "delayed" else delay_s,
                 "has_result": job_type == "result",
                 "payload": "x" * size_bytes,
             }
@@ -213,7 +220,7 @@ class Fleet:
             self._job_types = previous
 
     def _send_traffic(self) -> None:
-        while not self._closed.wait(JOB_INTERVAL_S):
+        while not self._closed.wait(self._interval_s):
             with self._traffic_lock:
                 job_types, unpublished = self._job_types, self._unpublished()
                 for name in self.names:
